@@ -27,11 +27,7 @@ from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.client.old_names import with_old_names
-from dynamo_ray.client.options import (
-    Buffer,
-    CopyOptions,
-    TypedCodec,
-)
+from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, written_of
 from dynamo_ray.client.time_budget import TimeBudget
@@ -44,11 +40,7 @@ from dynamo_ray.client.transport.shared_sessions import share_session
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.errors import (
-    DynamoError,
-    InvalidContextError,
-    WrongTypeError,
-)
+from dynamo_ray.errors import DynamoError, InvalidContextError, WrongTypeError
 from dynamo_ray.resolvers import Resolver, V, resolver_of
 
 if TYPE_CHECKING:
@@ -382,7 +374,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
             return None
         options = self._get_options, self._put_options
-        return DirectCalls(requests, options, self._resolver, self._opened, background, user)
+        return DirectCalls(requests, *options, self._resolver, self._opened, background, user)
 
     async def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the client.

@@ -9,12 +9,7 @@ from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from dynamo_ray.client.arguments import (
-    Key,
-    Row,
-    put_row,
-    value_bytes,
-)
+from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
 from dynamo_ray.client.results import Found, Written, left_ms
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
@@ -136,7 +131,7 @@ class BaseClient:
         return await self._write_with_retries(row, found, False, budget)
 
     async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
-        """Make a put whose value expires together with that of `found`."""
+        """Write a value that expires at the same time as the value that was read (`found`)."""
         row = (*row[:-1], absolute_ttl(found.expiry_ms))
         return await self._write_with_retries(row, found, True, budget)
 
@@ -148,7 +143,7 @@ class BaseClient:
         budget: TimeBudget,
         sent: asyncio.Future[bytes] | None = None,
     ) -> Written:
-        """Make the put of an update. `sent` is its first attempt, if that has already begun."""
+        """Send an update's put, and retry time-outs. `sent` is a first attempt in flight."""
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
             if budget.is_exhausted and unknown is not None:
@@ -198,7 +193,7 @@ class BaseClient:
         return UpdateLock(self._shared.turns, key)
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a step that needs the event loop, even if the call does not (caller_thread.py)."""
+        """Await `wait()`. A client in a caller's thread passes it to the event loop instead."""
         return await wait()
 
 

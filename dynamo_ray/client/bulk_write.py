@@ -133,18 +133,14 @@ def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
 
 
 class _StuckError(Exception):
-    """Aborts a bulk write in which no write has succeeded for RETRY_FOR_S seconds."""
-
-    def __init__(self, reason: DynamoError) -> None:
-        super().__init__(str(reason))
-        self.reason = reason
+    """Aborts a bulk write after RETRY_FOR_S without a success. Its argument is the last error."""
 
 
 class _BulkWrite:
     def __init__(
-        self, client: AsyncClient, manner: WriteOptions, on_progress: Callable[[Tally], None]
+        self, client: AsyncClient, options: WriteOptions, on_progress: Callable[[Tally], None]
     ) -> None:
-        self._client, self._options, self._on_progress = client, manner, on_progress
+        self._client, self._options, self._on_progress = client, options, on_progress
         self._tally = Tally()
         self._batch: dict[bytes, Item] = {}
         self._batch_bytes = 0
@@ -168,7 +164,7 @@ class _BulkWrite:
             await self._settle(0)
             self._advance(self._taken)
         except _StuckError as stuck:
-            self._tally.stopped = stuck.reason
+            self._tally.stopped = stuck.args[0]
         finally:
             for task in (*self._in_flight, *self._retries):
                 task.cancel()

@@ -179,10 +179,6 @@ class _Encoder:
         return message
 
 
-# Exceptions other than ValueError that decoders raise for invalid bytes.
-_DECODE_ERRORS = (OSError, TypeError, NotImplementedError, RecursionError)
-
-
 @dataclass(frozen=True)
 class _Decoder:
     name: str
@@ -206,7 +202,7 @@ class _Decoder:
     def _decode(self, data: Any) -> Any:
         try:
             return self.decode(data)
-        except (ValueError, *_DECODE_ERRORS) as error:
+        except (ValueError, OSError, TypeError, NotImplementedError, RecursionError) as error:
             # Programs catch the libraries' own classes, such as JSONDecodeError.
             is_library = self.name in ("utf8", "json", "msgpack", "arrow")
             if self.decode is _cloudpickle_decode or (is_library and isinstance(error, ValueError)):

@@ -12,7 +12,7 @@ import threading
 from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn, Protocol
+from typing import Any, Protocol
 
 import uvloop
 
@@ -337,14 +337,9 @@ def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 def closed_error(text: str) -> ClosedError:
     # While the program exits, a daemon thread blocks forever instead of getting an error.
-    if _here().is_ending and threading.current_thread().daemon:
-        _block_forever()
-    return ClosedError(text)
-
-
-def _block_forever() -> NoReturn:
-    while True:
+    while _here().is_ending and threading.current_thread().daemon:
         threading.Event().wait()
+    return ClosedError(text)
 
 
 def _at_exit() -> None:

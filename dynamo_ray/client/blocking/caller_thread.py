@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class CallerThreadClient(AsyncClient):
-    """A copy of a blocking client's AsyncClient for one call, which `run` makes."""
+    """A copy of an AsyncClient whose requests block, so that one call needs no event loop."""
 
     def __init__(self, client: AsyncClient, blocking: BlockingClient, direct: DirectCalls) -> None:
         self.__dict__.update(client.__dict__)

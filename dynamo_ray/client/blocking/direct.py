@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
 from collections.abc import Container, Mapping, Set
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
@@ -31,31 +32,24 @@ PUT_ARGUMENTS = DELETE_ARGUMENTS | {"ttl_s"}
 DEFAULTS = GET_ARGUMENTS | DELETE_ARGUMENTS | {"resolver"}
 
 
+@dataclass(eq=False)
 class DirectCalls:
     """The single-key operations of one blocking client. Each returns None if it was not sent.
 
     `arguments` are a call's keyword arguments, and `defaults` are those of `Client.with_options`.
     """
 
-    def __init__(
-        self,
-        requests: SingleRequests,
-        options: tuple[BatchOptions, BatchOptions],
-        resolver: Resolver | None,
-        opened: Container[bytes],
-        background: BackgroundLoop,
-        user: User,
-    ) -> None:
-        self.requests = requests
-        self._get_options, self._put_options = options
-        self._resolver = resolver
-        self._opened = opened
-        self._background = background
-        self._user = user
-        self._spare: list[_Waiter] = []
+    requests: SingleRequests
+    get_options: BatchOptions
+    put_options: BatchOptions
+    resolver: Resolver | None
+    opened: Container[bytes]  # the keys that this client uses as shared values
+    background: BackgroundLoop
+    user: User
+    _spare: list[_Waiter] = field(default_factory=list)
 
     def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found[Any] | None:
-        options, resolver = self._get_options, self._resolver
+        options, resolver = self.get_options, self.resolver
         if arguments or defaults:
             if not _are_supported(arguments, GET_ARGUMENTS, defaults):
                 return None
@@ -70,7 +64,7 @@ class DirectCalls:
     def get_exact(
         self, key: Key, arguments: Arguments, defaults: Arguments
     ) -> ExactFound[Any] | None:
-        options = self._get_options
+        options = self.get_options
         if arguments or defaults:
             if not _are_supported(arguments, {"timeout_s"}, defaults):
                 return None
@@ -94,9 +88,9 @@ class DirectCalls:
         return self._write(put_row(key, None, context, None), arguments, defaults)
 
     def _write(self, row: Row, arguments: Arguments, defaults: Arguments) -> Written | None:
-        if row[0] in self._opened:  # the slow path checks whether it holds a shared value
+        if row[0] in self.opened:  # the slow path checks whether it holds a shared value
             return None
-        options = self._put_options
+        options = self.put_options
         if arguments or defaults:
             options = _overridden(options, "w", defaults, arguments)
         return self.write(row, options)
@@ -123,16 +117,16 @@ class DirectCalls:
         try:
             waiter = self._spare.pop()
         except IndexError:
-            waiter = _Waiter(self._background, self._user)
+            waiter = _Waiter(self.background, self.user)
         waiter.resume = resume
         try:
             result = sender.call(row, options, waiter, is_exact)
             call = waiter.wait(sender.connection) if result is waiter else None
         except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
-            self._background.soon(waiter.abandon, sender.connection)
+            self.background.soon(waiter.abandon, sender.connection)
             raise
         if call is not None:
-            return self._background.result_of(call)
+            return self.background.result_of(call)
         waiter.resume = None  # it refers to the value and the client
         self._spare.append(waiter)
         if result is False:

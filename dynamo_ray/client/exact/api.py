@@ -37,16 +37,11 @@ from dynamo_ray.client.exact.arguments import (
     version_of,
     wait_limit_of,
 )
-from dynamo_ray.client.exact.locks import AsyncLock, Lock
+from dynamo_ray.client.exact.locks import CONNECT_S, AsyncLock, Lock
 from dynamo_ray.client.exact.operations import ExactResult, found_of
 from dynamo_ray.client.exact.writer import ExactWriter
 from dynamo_ray.client.old_names import with_old_names
-from dynamo_ray.client.options import (
-    Buffer,
-    ExactPutManyOptions,
-    ExactPutOptions,
-    TimeoutOption,
-)
+from dynamo_ray.client.options import Buffer, ExactPutManyOptions, ExactPutOptions, TimeoutOption
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
@@ -55,16 +50,11 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.errors import (
-    BadRequestError,
-    ConditionFailedError,
-    DynamoError,
-)
+from dynamo_ray.errors import BadRequestError, ConditionFailedError, DynamoError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import V
 
 UPDATE_TRIES = 50
-CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 # The initial and the maximum limit of the random back-off between attempts of an update.
 PAUSE_S = 0.002
 MAX_PAUSE_S = 0.5

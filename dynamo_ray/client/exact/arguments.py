@@ -6,18 +6,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dynamo_ray.client.arguments import (
-    Key,
-    bool_of,
-    check_per_key,
-    int_of,
-    seconds_of,
-    ttl_ms_of,
-)
-from dynamo_ray.errors import (
-    BadRequestError,
-    shown,
-)
+from dynamo_ray.client.arguments import Key, bool_of, check_per_key, int_of, seconds_of, ttl_ms_of
+from dynamo_ray.errors import BadRequestError, shown
 
 INT64_LIMIT = 2**63
 

@@ -16,7 +16,7 @@ from dynamo_ray.errors import BadRequestError, DynamoError, LockLostError
 from dynamo_ray.process import runtime
 
 MIN_TTL_S = 1.0
-CONNECT_S = 60.0
+CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
 class _BaseLock:

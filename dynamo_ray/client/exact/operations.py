@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-from dynamo_ray.client.arguments import size_of
+from dynamo_ray.client.arguments import Columns
 from dynamo_ray.client.results import ExactFound
-from dynamo_ray.client.transport.batching import BatchOptions, Columns
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.operations import GetOperations, OperationKind
 from dynamo_ray.client.transport.reply_errors import MAYBE_APPLIED, error_of_key, error_of_request
@@ -54,9 +54,6 @@ class ExactGets(GetOperations):
         self.measure(reply.values, len(reply.outcomes) - len(reply.failures))
         return _results_of(reply)
 
-    def weight(self, columns: Columns) -> int:
-        return super().weight(columns) + (self.key_weight - KEY_WEIGHT) * len(columns[0])
-
     @property
     def max_keys(self) -> int:
         return min(MAX_KEYS, super().max_keys)
@@ -98,9 +95,6 @@ class ExactWrites(OperationKind):
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
         return self.client.request(columns, options.request.again)
-
-    def weight(self, columns: Columns) -> int:
-        return size_of(columns) + self.key_weight * len(columns[0])
 
     @property
     def max_keys(self) -> int:

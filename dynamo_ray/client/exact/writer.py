@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dynamo_ray.client.arguments import (
-    Key,
-)
+from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.coding import BYTES, Coding
 from dynamo_ray.client.exact.operations import ExactResult, ForgottenError
 from dynamo_ray.client.time_budget import TimeBudget

@@ -7,7 +7,7 @@ import json
 import logging
 from collections.abc import Callable, Hashable, Sequence
 from contextvars import copy_context
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,16 +15,12 @@ from typing import Any, cast
 from dynamo_ray.client.arguments import Row
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
 from dynamo_ray.client.tracing.spans import SpannedSession, with_spans
-from dynamo_ray.client.tracing.traces import Attempt, Trace, names_of, steps_of
+from dynamo_ray.client.tracing.traces import Attempt, Trace, steps_of
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.channels import Channel, IsAlive, OnFailure, OnReply
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
-from dynamo_ray.client.transport.operations import (
-    GetOperations,
-    OperationKind,
-    PutOperations,
-)
+from dynamo_ray.client.transport.operations import GetOperations, OperationKind, PutOperations
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
@@ -98,48 +94,44 @@ class _ExactWrites(_Unbatched, ExactWrites):
     pass
 
 
+@dataclass
 class _RecordingSession:
-    def __init__(self, session: Session, on_trace: TraceFunction) -> None:
-        self._session = session
-        self._on_trace = on_trace
+    session: Session
+    on_trace: TraceFunction
 
     @property
     def settings(self) -> Any:
-        return self._session.settings
+        return self.session.settings
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-        _Recorder(self._session, message, self._on_trace, on_answer).begin(timeout_s)
+        recorder = _Recorder(self.session, message, self.on_trace, on_answer)
+        Request(recorder, message, timeout_s, recorder.end)  # type: ignore[arg-type]
 
 
+@dataclass(eq=False)
 class _Recorder:
-    def __init__(
-        self,
-        session: Session,
-        message: Any,
-        on_trace: TraceFunction,
-        on_answer: Callable[[Any], None],
-    ) -> None:
-        self._session = session
-        self._message = message
-        self._on_trace = on_trace
-        self._on_answer = on_answer
+    """Takes the place of the session for one request, and records the request's attempts."""
+
+    session: Session
+    message: Any
+    on_trace: TraceFunction
+    on_answer: Callable[[Any], None]
+
+    def __post_init__(self) -> None:
         self._traced: dict[Channel, _TracedChannel] = {}
         self._began, self._at_ms = runtime.monotonic(), round(runtime.wall_s() * 1000, 3)
         self._context = copy_context()
         self.attempts: list[Attempt] = []
 
-    def begin(self, timeout_s: float) -> None:
-        Request(self, self._message, timeout_s, self._end)  # type: ignore[arg-type]
-
     def now_ms(self) -> float:
         return round(1000 * (runtime.monotonic() - self._began), 3)
 
-    def _end(self, reply: Any) -> None:
+    def end(self, reply: Any) -> None:
         try:
-            self._context.run(self._on_trace, self._trace(reply))
+            self._context.run(self.on_trace, self._trace(reply))
         except Exception:
             _log.exception("a client's trace callback raised an exception")
-        self._on_answer(reply)
+        self.on_answer(reply)
 
     # ---- the Pool protocol (transport/failover.py)
 
@@ -149,49 +141,48 @@ class _Recorder:
         return self
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        return [self._traced_channel(channel) for channel in self._session.ordered(keys)]
+        return [self._traced_channel(channel) for channel in self.session.ordered(keys)]
 
     def slowest_round_trip_s(self, traced: _TracedChannel) -> float:
-        return self._session.slowest_round_trip_s(traced.channel)
+        return self.session.slowest_round_trip_s(traced.channel)
 
     def _traced_channel(self, channel: Channel) -> Channel:
         traced = self._traced.get(channel)
         if traced is None:
-            named = self._session.channels.named()
+            named = self.session.channels.named()
             name = next((name for name, one in named.items() if one is channel), "coordinator")
             traced = self._traced[channel] = _TracedChannel(channel, name, self)
         return traced
 
     def mark_silent(self, traced: _TracedChannel, is_alive: IsAlive) -> None:
         traced.note("no sign of life")
-        self._session.mark_silent(traced.channel, is_alive)
+        self.session.mark_silent(traced.channel, is_alive)
 
     def mark_failed(self, traced: _TracedChannel) -> None:
-        self._session.mark_failed(traced.channel)
+        self.session.mark_failed(traced.channel)
 
     def begun(self, traced: _TracedChannel | None = None, work: int = 0) -> None:
         if traced is None:
-            self._session.begun()
+            self.session.begun()
         else:
-            self._session.channels.begun(traced.channel, work)
+            self.session.channels.begun(traced.channel, work)
 
     def ended(self, traced: _TracedChannel | None = None, work: int = 0) -> None:
         if traced is None:
-            self._session.ended()
+            self.session.ended()
         else:
-            self._session.channels.ended(traced.channel, work)
+            self.session.channels.ended(traced.channel, work)
 
     # ---- the trace
 
     def _trace(self, reply: Any) -> Trace:
-        message, settings = self._message, self._session.settings
-        needed = settings.r
+        message, settings = self.message, self.session.settings
         if isinstance(message, ClientExact):
             needed = settings.n // 2 + 1
         elif isinstance(message, ClientPut):
             needed = message.options.quorum or settings.w
-        elif message.options.quorum:
-            needed = message.options.quorum
+        else:
+            needed = message.options.quorum or settings.r
         took_ms = self.now_ms()
         answers = [one for one in self.attempts if one.answered_ms is not None]
         if answers and answers[-1] is self.attempts[-1]:
@@ -208,14 +199,14 @@ class _Recorder:
         )
 
     def _error(self, reply: Any, needed: int) -> str:
-        is_write = has_writes(self._message)
+        is_write = has_writes(self.message)
         if isinstance(reply, Refused):
             return str(error_of_request(reply, is_write, needed))
         if not reply.failures:
             return ""
-        first = str(error_of_key(reply.failures[0], is_write, self._session.settings.limits))
+        first = str(error_of_key(reply.failures[0], is_write, self.session.settings.limits))
         count = len(reply.failures)
-        return first if count == 1 else f"{count} of {len(self._message.keys)} keys: {first}"
+        return first if count == 1 else f"{count} of {len(self.message.keys)} keys: {first}"
 
 
 class _TracedChannel:
@@ -292,7 +283,7 @@ class _TracedChannel:
             outcome,
             decided_ms=round(begun_ms + report["answered_ms"], 3),
             answered_ms=round(one.from_ms + network_ms + report["answered_ms"], 3),
-            passed_by=names_of(report),
+            passed_by=tuple(report.get("passed_by", ())),
             steps=steps_of(report, begun_ms),
         )
 

@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from dynamo_ray.client.arguments import Columns
 from dynamo_ray.client.tracing.traces import Attempt, Step, Trace
-from dynamo_ray.client.transport.batching import BatchOptions, Columns
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.errors import DynamoError

@@ -7,7 +7,7 @@ import contextlib
 import json
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from itertools import count, pairwise
 from statistics import median
 from typing import Any, Protocol
@@ -132,7 +132,7 @@ class Staleness:
     def to_dict(self) -> dict[str, Any]:
         """Return the measurement as a JSON-serializable dict."""
         names = ("n", "r", "w", "probes", "left_out", "reads")
-        rows = [{name: getattr(one, name) for name in Chance.__slots__} for one in self.table()]
+        rows = [asdict(one) for one in self.table()]
         known = {name: getattr(self, name) for name in names} | {"sentence": self.sentence}
         return {**known, "missed_by_age_ms": dict(self.missed), "table": rows}
 
@@ -242,12 +242,7 @@ def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None)
         return []
     later = trace.at_ms - first.at_ms
     return [
-        ProbeCall(
-            step.node,
-            later + step.from_ms,
-            later + (step.until_ms or 0.0),
-            step.behind > 0,
-        )
+        ProbeCall(step.node, later + step.from_ms, later + (step.until_ms or 0.0), step.behind > 0)
         for step in steps
     ]
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import textwrap
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
@@ -206,13 +207,9 @@ class _Timeline:
 
 
 def _wrapped(text: str, width: int) -> list[str]:
-    lines = [""]
-    for word in text.split():
-        if lines[-1] and len(lines[-1]) + 1 + len(word) > width:
-            lines.append(word)
-        else:
-            lines[-1] = f"{lines[-1]} {word}".lstrip()
-    return lines
+    words = " ".join(text.split())
+    lines = textwrap.wrap(words, max(1, width), break_long_words=False, break_on_hyphens=False)
+    return lines or [""]
 
 
 def _ms(ms: float) -> str:
@@ -231,7 +228,3 @@ def steps_of(report: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
                 known[name] = round(known[name] + shift_ms, 3)
         steps.append(Step(**known))
     return tuple(steps)
-
-
-def names_of(report: Mapping[str, Any]) -> Sequence[str]:
-    return tuple(report.get("passed_by", ()))

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from dynamo_ray.client.arguments import KEYS_PER_REQUEST, bool_of, quorum_of, timeout_of
+from dynamo_ray.client.arguments import KEYS_PER_REQUEST, Columns, bool_of, quorum_of, timeout_of
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
@@ -18,7 +18,6 @@ from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_IN_FLIGHT = 4
 
-Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
 # Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
 OnAnswer = Callable[[Any, bool], None]

@@ -27,6 +27,18 @@ SILENCE_S = 0.5
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
 LATE_REPLY_S = 10.0
 TOO_LATE = Refused(Code.EXPIRED, "the request timed out before it could be sent to a coordinator")
+LOCAL_REFUSALS = {
+    Failure.OVERLOADED: Refused(
+        Code.OVERLOADED,
+        "the client's send buffer is full, because it is sending requests faster than "
+        "the coordinator reads them; keep fewer requests in flight",
+    ),
+    Failure.TOO_LONG: Refused(
+        Code.BAD_REQUEST,
+        "the request exceeds the maximum size of a network message; send fewer or smaller"
+        " values at a time, or raise the setting limits.frame_bytes",
+    ),
+}
 
 
 class Pool(Protocol):
@@ -47,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return how long a small request waits before it pings its coordinator, and after that."""
+    """Return how long a small request waits for a reply before a ping, and then for the ping."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
@@ -278,20 +290,8 @@ class Request:
         self._pool.channels.ended(channel, self._work)
         if failure is Failure.LOST:
             self._pool.mark_failed(channel)
-        if failure is Failure.OVERLOADED:
-            refused = Refused(
-                Code.OVERLOADED,
-                "the client's send buffer is full, because it is sending requests faster than "
-                "the coordinator reads them; keep fewer requests in flight",
-            )
-            self._perform(self._attempts.on_reply(refused))
-        elif failure is Failure.TOO_LONG:
-            refused = Refused(
-                Code.BAD_REQUEST,
-                "the request exceeds the maximum size of a network message; send fewer or smaller"
-                " values at a time, or raise the setting limits.frame_bytes",
-            )
-            self._perform(self._attempts.on_reply(refused))
+        if failure in LOCAL_REFUSALS:
+            self._perform(self._attempts.on_reply(LOCAL_REFUSALS[failure]))
         else:
             if failure is Failure.UNSENT:  # the client may have exchanged its coordinators
                 self._attempts.add([one for one in self._pool.ordered() if one.connected])

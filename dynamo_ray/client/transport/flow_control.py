@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.client.transport.batching import DefaultTimeout, IsAwaited, OnAnswer
@@ -114,36 +115,6 @@ class FlowControl:
         (self._held.appendleft if is_waking else self._held.append)((weight, on_room))
         return False
 
-    def ask(
-        self,
-        message: Any,
-        weight: int,
-        timeout_s: float,
-        since: float,
-        on_answer: OnAnswer,
-        awaits: IsAwaited = lambda row: True,
-    ) -> None:
-        """Send the request `message` to a coordinator, and pass the reply to `on_answer`.
-
-        Keys that are rejected because of overload are retried until the time-out. `weight` is the
-        request's estimated size in bytes, and `since` is when it was submitted. `awaits(i)` returns
-        whether the caller is still waiting for key i.
-        """
-        _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
-
-    def resume(
-        self,
-        channel: Channel,
-        message: Any,
-        weight: int,
-        timeout_s: float,
-        sent_at: float,
-        on_answer: OnAnswer,
-        awaits: IsAwaited,
-    ) -> Request:
-        request = _TrackedRequest(self, message, weight, timeout_s, sent_at, on_answer, awaits)
-        return request.resume(channel, sent_at)
-
     def on_latencies(self, quickest_s: float, slowest_s: float) -> None:
         """Update the latency estimate from the shortest and longest recent fast-path latency."""
         self._answered_at = now = self.loop.time()
@@ -246,65 +217,45 @@ class FlowControl:
             self._answered_at = now
 
 
-class _TrackedRequest:
-    __slots__ = (
-        "_awaits",
-        "_backoff",
-        "_busy",
-        "_message",
-        "_on_answer",
-        "_partial",
-        "_rows",
-        "_sent_at",
-        "_since",
-        "_timeout_s",
-        "_traffic",
-        "_weight",
-    )
+@dataclass(slots=True, eq=False)
+class TrackedRequest:
+    """A request under flow control. Keys rejected for overload are retried until the time-out."""
 
-    def __init__(
-        self,
-        traffic: FlowControl,
-        message: Any,
-        weight: int,
-        timeout_s: float,
-        since: float,
-        on_answer: OnAnswer,
-        awaits: IsAwaited,
-    ) -> None:
-        self._awaits = awaits
-        self._traffic = traffic
-        self._message = message
-        self._weight = weight
-        self._timeout_s = timeout_s
-        self._since = since
-        self._on_answer = on_answer
-        self._backoff: Backoff | None = None  # created for the first retry
-        self._busy: Refused | None = None
-        self._partial: Any = None  # results so far; those of `_rows` are still pending
-        self._rows: list[int] = []
+    traffic: FlowControl
+    message: Any
+    weight: int  # the estimated size in bytes
+    timeout_s: float
+    since: float  # when it was submitted
+    on_answer: OnAnswer
+    awaits: IsAwaited
+    _sent_at: float = 0.0
+    _backoff: Backoff | None = None  # created for the first retry
+    _busy: Refused | None = None
+    _partial: Any = None  # results so far; those of `_rows` are still pending
+    _rows: Sequence[int] = ()
 
     def send(self) -> None:
-        traffic = self._traffic
-        self._sent_at = traffic.began(self._weight, self._since)
-        left_s = max(MIN_TIMEOUT_S, traffic.left_s(self._since, self._timeout_s))
-        traffic.session.ask(self._message, left_s, self._on_reply)
+        traffic = self.traffic
+        self._sent_at = traffic.began(self.weight, self.since)
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(self.since, self.timeout_s))
+        traffic.session.ask(self.message, left_s, self._on_reply)
 
-    def resume(self, channel: Channel, sent_at: float) -> Request:
-        traffic = self._traffic
-        now = traffic.began(self._weight, self._since)
-        self._sent_at = sent_at
-        left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self._timeout_s) - (now - sent_at))
-        return Request(traffic.session, self._message, left_s, self._on_reply, sent_to=channel)
+    def resume(self, channel: Channel) -> Request:
+        """Take over the request, which the fast path has sent on `channel` at time `since`."""
+        traffic = self.traffic
+        now = traffic.began(self.weight, self.since)
+        self._sent_at = sent_at = self.since
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self.timeout_s) - (now - sent_at))
+        return Request(traffic.session, self.message, left_s, self._on_reply, sent_to=channel)
 
     def _on_reply(self, reply: Any) -> None:
-        self._traffic.ended(self._weight, self._sent_at, reply)
+        self.traffic.ended(self.weight, self._sent_at, reply)
         if isinstance(reply, Refused):
             self._on_refused(reply)
         elif reply.failures or self._partial is not None:
             self._on_failures(reply)
         else:
-            self._on_answer(reply, True)
+            self.on_answer(reply, True)
 
     def _on_refused(self, reply: Refused) -> None:
         if reply.code in BUSY:
@@ -315,34 +266,34 @@ class _TrackedRequest:
             reply = self._busy  # overload is a more useful error than a time-out
         if self._partial is not None:
             reply = refused(self._partial, self._rows, reply)
-        self._on_answer(reply, True)
+        self.on_answer(reply, True)
 
     def _on_failures(self, reply: Any) -> None:
         if self._partial is not None:
-            reply = with_retried(self._partial, self._rows, reply, is_strict(self._message))
+            reply = with_retried(self._partial, self._rows, reply, is_strict(self.message))
         again = overloaded_rows(reply)
         is_retrying = bool(again) and self._schedule_retry()
         if is_retrying:
-            before = self._rows or range(len(self._message.keys))
+            before = self._rows or range(len(self.message.keys))
             still = set(again)
             rows = [at for at, row in enumerate(before) if row in still]
             self._narrow(rows)
             self._partial, self._rows = reply, again
-        self._on_answer(reply, not is_retrying)
+        self.on_answer(reply, not is_retrying)
 
     def _narrow(self, rows: list[int]) -> None:
-        self._weight = self._weight * len(rows) // len(self._message.keys)
-        self._message = select_rows(self._message, rows)
+        self.weight = self.weight * len(rows) // len(self.message.keys)
+        self.message = select_rows(self.message, rows)
 
     def _send_again(self) -> None:
         # A cancelled put must not be resent, because it could overwrite a later write.
-        before = self._rows or list(range(len(self._message.keys)))
-        rows = [at for at, row in enumerate(before) if self._awaits(row)]
+        before = self._rows or list(range(len(self.message.keys)))
+        rows = [at for at, row in enumerate(before) if self.awaits(row)]
         if len(rows) < len(before):
             if self._partial is None:
-                self._partial = refused_reply(self._message, ABANDONED)
+                self._partial = refused_reply(self.message, ABANDONED)
             if not rows:
-                self._on_answer(self._partial, True)
+                self.on_answer(self._partial, True)
                 return
             self._narrow(rows)
             self._rows = [before[at] for at in rows]
@@ -352,11 +303,11 @@ class _TrackedRequest:
         """Schedule a retry and return True, or return False if it could not finish in time."""
         # A retry that times out would turn a definite rejection into an unknown outcome. Assume
         # that its reply takes as long as the previous one.
-        traffic = self._traffic
+        traffic = self.traffic
         now = traffic.loop.time()
-        self._backoff = self._backoff or Backoff(PAUSE_S, self._timeout_s / 8)
+        self._backoff = self._backoff or Backoff(PAUSE_S, self.timeout_s / 8)
         again_at, took_s = now + self._backoff.next_s(), now - self._sent_at
-        if again_at + took_s >= traffic.ends_at(self._since, self._timeout_s):
+        if again_at + took_s >= traffic.ends_at(self.since, self.timeout_s):
             return False
         traffic.loop.call_at(again_at, self._send_again)
         return True

@@ -10,12 +10,14 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from dynamo_ray.client.arguments import (
     BYTES_PER_REQUEST,
     KEYS_PER_REQUEST,
+    Columns,
     Row,
     longest_of,
     rows_from,
@@ -24,18 +26,11 @@ from dynamo_ray.client.arguments import (
     types_of,
 )
 from dynamo_ray.client.results import Found
-from dynamo_ray.client.transport.batching import (
-    Batch,
-    BatchOptions,
-    Columns,
-    IsAwaited,
-    OnAnswer,
-    Rows,
-)
+from dynamo_ray.client.transport.batching import Batch, BatchOptions, IsAwaited, OnAnswer, Rows
 from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
 from dynamo_ray.client.transport.failover import Request
-from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.flow_control import FlowControl, TrackedRequest
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.client.replies import columns_of, with_columns
 from dynamo_ray.core.client.window import KEY_WEIGHT
@@ -73,6 +68,8 @@ ResultsOf = Callable[[Any], list[Any]]
 
 
 class OperationKind(ABC):
+    """Sends one kind of operation: batches single keys, and splits multi-key calls."""
+
     is_write: bool
     key_weight = KEY_WEIGHT
     answer: type  # the reply type, unless the whole request was refused
@@ -91,9 +88,9 @@ class OperationKind(ABC):
     def results(self, reply: Any) -> list[Any]:
         """Return a list with one result per operation in `reply`."""
 
-    @abstractmethod
     def weight(self, columns: Columns) -> int:
         """Estimate the network bytes of the batch of operations `columns`, for flow control."""
+        return size_of(columns) + self.key_weight * len(columns[0])
 
     # ---- single-key operations
 
@@ -172,7 +169,8 @@ class OperationKind(ABC):
         weight: int = 0,
     ) -> None:
         message, weight = self.message(columns, options), weight or self.weight(columns)
-        self._traffic.ask(message, weight, options.timeout_s, since, on_answer, awaits)
+        traffic = self._traffic
+        TrackedRequest(traffic, message, weight, options.timeout_s, since, on_answer, awaits).send()
 
     def resume(
         self,
@@ -183,16 +181,21 @@ class OperationKind(ABC):
         sent_at: float,
     ) -> Request:
         columns = tuple(zip(row))
-        settle = partial(self._settle_one, future)
-        return self._traffic.resume(
-            channel,
+        traffic, message, weight = (
+            self._traffic,
             self.message(columns, options),
             self.weight(columns),
+        )
+        settle = partial(self._settle_one, future)
+        return TrackedRequest(
+            traffic,
+            message,
+            weight,
             options.timeout_s,
             sent_at,
             settle,
-            lambda row: not future.done(),
-        )
+            lambda _: not future.done(),
+        ).resume(channel)
 
     def hold(self, rows: Rows) -> None:
         self._traffic.hold(self._size(rows))
@@ -236,8 +239,8 @@ class OperationKind(ABC):
             rest = [at for at in range(len(columns[0])) if at not in refused]
             valid_columns = tuple([[column[at] for at in rest] for column in columns])
             sent = await self.many(valid_columns, options, since, results_of)
-            results = refused | dict(zip(rest, sent, strict=True))
-            return [results[at] for at in range(len(columns[0]))]
+            by_row = refused | dict(zip(rest, sent, strict=True))
+            return [by_row[at] for at in range(len(columns[0]))]
         traffic, held = self._traffic, 0
         if traffic.calls >= EXEMPT_CALLS:
             if traffic.is_full:
@@ -247,51 +250,38 @@ class OperationKind(ABC):
         traffic.hold(held)
         parts: list[_Part] = []
         try:
-            return await self._send_parts(columns, options, since, results_of, parts)
+            at, turn = 0, scheduler_for(traffic.loop)
+            while at < len(columns[0]):
+                if len(parts) >= PARTS_IN_FLIGHT:
+                    await parts[-PARTS_IN_FLIGHT].results
+                count = self._fit_count(columns, at)
+                since = traffic.since(since, options.timeout_s)
+                part = _Part(self, rows_from(columns, at, count), options, since, results_of)
+                parts.append(part)
+                if part.is_late or traffic.has_room(part.weight, part.send):
+                    turn.now(part.send)  # the cluster processes it while we build the next one
+                else:
+                    await part.wait()  # limits each call to one queued request
+                at += count
+            results: list[Any] = []
+            for part in parts:
+                results += await part.results
+            return results
         finally:
             for part in parts:
                 part.results.cancel()  # if the caller has gone, send nothing more
             traffic.calls -= 1
             traffic.hold(-held)
 
-    async def _send_parts(
-        self,
-        columns: Columns,
-        options: BatchOptions,
-        since: float,
-        results_of: ResultsOf | None,
-        parts: list[_Part],
-    ) -> list[Any]:
-        at, turn = 0, scheduler_for(self._traffic.loop)
-        while at < len(columns[0]):
-            if len(parts) >= PARTS_IN_FLIGHT:
-                await parts[-PARTS_IN_FLIGHT].results
-            count = self._fit_count(columns, at)
-            since = self._traffic.since(since, options.timeout_s)
-            one = _Part(self, rows_from(columns, at, count), options, since, results_of)
-            parts.append(one)
-            if one.is_late or self._traffic.has_room(one.weight, one.send):
-                turn.now(one.send)  # the cluster processes it while we build the next one
-            else:
-                await one.wait()  # limits each call to one queued request
-            at += count
-        results: list[Any] = []
-        for one in parts:
-            results += await one.results
-        return results
-
     def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
         if not isinstance(reply, self.answer):
-            refused = (
-                reply
-                if isinstance(reply, Refused)
-                else Refused(
+            if not isinstance(reply, Refused):
+                reply = Refused(
                     Code.UNKNOWN,
                     "internal error: the coordinator sent a reply of an unexpected type, "
                     f"{type(reply).__name__} instead of {self.answer.__name__}",
                 )
-            )
-            return [self.error_of_request(refused) for _ in range(count)]
+            return [self.error_of_request(reply) for _ in range(count)]
         results = (results_of or self.results)(reply)
         for failure in reply.failures:  # type: ignore[attr-defined]
             results[failure.index] = self.error_of(failure)
@@ -329,23 +319,20 @@ class OperationKind(ABC):
         return KEYS_PER_REQUEST
 
 
+@dataclass(eq=False)
 class _Part:
-    def __init__(
-        self,
-        kind: OperationKind,
-        columns: Columns,
-        options: BatchOptions,
-        since: float,
-        results_of: ResultsOf | None,
-    ) -> None:
-        self.weight = kind.weight(columns)
+    """One request of a multi-key call."""
+
+    kind: OperationKind
+    columns: Columns
+    options: BatchOptions
+    since: float
+    results_of: ResultsOf | None
+
+    def __post_init__(self) -> None:
+        self.weight = self.kind.weight(self.columns)
         self.results: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self._is_sent = asyncio.Event()
-        self._kind = kind
-        self._columns = columns
-        self._options = options
-        self._since = since
-        self._results_of = results_of
 
     async def wait(self) -> None:
         while not self._is_sent.is_set():
@@ -363,31 +350,26 @@ class _Part:
         return asyncio.get_running_loop().time() >= self._ends_at()
 
     def _ends_at(self) -> float:
-        return self._kind.ends_at(self._since, self._options.timeout_s)
+        return self.kind.ends_at(self.since, self.options.timeout_s)
 
     def send(self) -> None:
         self._is_sent.set()
         if self.results.done():
             return
         if self.is_late:
-            self._on_answer(self._kind.unsent(self._since), True)
+            self._on_answer(self.kind.unsent(self.since), True)
         else:
             awaits: IsAwaited = lambda row: not self.results.done()  # noqa: E731
             # Skip the deduplication in GetOperations.send: these keys are already distinct.
+            kind, weight = self.kind, self.weight
             OperationKind.send(
-                self._kind,
-                self._columns,
-                self._options,
-                self._since,
-                self._on_answer,
-                awaits,
-                self.weight,
+                kind, self.columns, self.options, self.since, self._on_answer, awaits, weight
             )
 
     def _on_answer(self, reply: Any, is_last: bool) -> None:
         if is_last and not self.results.done():
-            count = len(self._columns[0])
-            self.results.set_result(self._kind.settled(reply, count, self._results_of))
+            count = len(self.columns[0])
+            self.results.set_result(self.kind.settled(reply, count, self.results_of))
 
 
 class PutOperations(OperationKind):
@@ -402,9 +384,6 @@ class PutOperations(OperationKind):
 
     def results(self, reply: PutDone) -> list[Any]:
         return list(reply.contexts)
-
-    def weight(self, columns: Columns) -> int:
-        return size_of(columns) + KEY_WEIGHT * len(columns[0])
 
 
 class GetOperations(OperationKind):
@@ -461,7 +440,7 @@ class GetOperations(OperationKind):
         return await self.many((keys,), options, results_of=found_of)
 
     def weight(self, columns: Columns) -> int:
-        return len(columns[0]) * (KEY_WEIGHT + int(self._bytes_per_key))
+        return len(columns[0]) * (self.key_weight + int(self._bytes_per_key))
 
     @property
     def max_keys(self) -> int:

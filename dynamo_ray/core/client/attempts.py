@@ -218,7 +218,7 @@ class Attempts(Generic[C]):
         if self._partial is not None and not self._pending:
             return self._try_other()
         if not self._left:
-            return self._give_up("no coordinator could be reached")
+            return self._give_up()
         self._pending += 1
         attempt = self._left.pop(0)
         self._tried.append(attempt.coordinator)
@@ -263,7 +263,8 @@ class Attempts(Generic[C]):
             return self._answer(mark_unknown(self._partial, rows))
         return self._answer(self._partial)
 
-    def _give_up(self, text: str) -> Effects[C]:
+    def _give_up(self) -> Effects[C]:
+        text = "no coordinator could be reached"
         if self._maybe_applied and has_writes(self._message):
             return self._answer(Refused(Code.UNKNOWN, text))
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
@@ -276,8 +277,8 @@ class Attempts(Generic[C]):
         if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
             return Refused(Code.UNKNOWN, reply.text)
         if isinstance(reply, PutDone | ExactDone):
-            open_ends = [f.index for f in reply.failures if f.code not in ALWAYS_REFUSED]
-            return mark_unknown(reply, open_ends)
+            uncertain = [f.index for f in reply.failures if f.code not in ALWAYS_REFUSED]
+            return mark_unknown(reply, uncertain)
         return reply
 
     def _answer(self, reply: ClientReply) -> Effects[C]:

@@ -8,6 +8,9 @@
 Owners apply each operation id at most once. So a write is applied at most once if it gets a new id
 only after a refusal (rule known-outcomes). Each request tells the owners which ids have ended, so
 that they can forget them.
+
+The Python client batches in client/transport/batching.py instead of a BatchQueue, because its exact
+and ordinary keys share one congestion window.
 """
 
 from __future__ import annotations
@@ -83,7 +86,7 @@ class ExactClient:
         self._wall_ms = 0
 
     def on_time(self, wall_ms: int) -> None:
-        """Follow a system clock that is set back, if this client keeps its own time."""
+        """With `keeps_own_time`, switch to a new client id if the system clock was set back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")

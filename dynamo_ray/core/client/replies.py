@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeGuard
 
+from dynamo_ray.core.client.exact import failures_of
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome, level_of
 from dynamo_ray.core.messages.messages import (
@@ -77,14 +78,14 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
     flight and could still succeed.
     """
-    rows = (
-        () if are_final else [row for row, end in enumerate(reply.outcomes) if end != Outcome.DONE]
-    )
-    failed = {failure.index for failure in reply.failures}
-    open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
-    if not open_ends:
+    if are_final:
         return reply
-    return replace(reply, failures=tuple(sorted([*reply.failures, *open_ends])))
+    failed = {failure.index for failure in reply.failures}
+    rows = [row for row, outcome in enumerate(reply.outcomes) if outcome != Outcome.DONE]
+    uncertain = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
+    if not uncertain:
+        return reply
+    return replace(reply, failures=tuple(sorted([*reply.failures, *uncertain])))
 
 
 def is_stored(reply: ClientReply) -> TypeGuard[PutDone]:
@@ -158,7 +159,7 @@ def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
 
 def refused_reply(message: ClientRequest, refusal: Refused) -> Any:
     count = len(message.keys)
-    failures = tuple(Failure(row, refusal.code, 0, 0, refusal.text) for row in range(count))
+    failures = tuple(failures_of(refusal, count))
     if isinstance(message, ClientPut):
         return PutDone([None] * count, failures)
     if isinstance(message, ClientExact):
