@@ -241,3 +241,14 @@ def test_batch_reports_outcome_of_each_key() -> None:
         assert caught.value.results == {"b": ExactWritten(1)}
 
     run_scenario(owned, scenario)
+
+
+def test_write_whose_result_was_too_long_to_send_may_have_been_applied() -> None:
+    owned = RegisterSession(failing(Code.TOO_LONG, 1))
+
+    async def scenario(exact: AsyncExactKeys) -> None:
+        with pytest.raises(OperationTimeoutError) as raised:
+            await exact.add("n")
+        assert raised.value.maybe_applied and len(owned.ids) == 1
+
+    run_scenario(owned, scenario)

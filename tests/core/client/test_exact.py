@@ -107,7 +107,21 @@ def test_ids_stay_unique_if_the_clock_is_set_back_to_the_same_time_twice() -> No
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
+def test_reply_from_before_the_clock_was_set_back_ends_no_later_write() -> None:
+    client = ExactClient(ME, keeps_own_time=True)
+    earlier = client.start([ADD], NOW)
+    client.on_time(NOW + 5000)
+    client.on_time(NOW)
+    client.start([ADD], NOW)
+    client.finish(earlier.ids, Refused(Code.UNKNOWN, ""), NOW)
+    assert client.start([ADD], NOW + 5).settled_ms == NOW
+
+
 BROKEN_RULES = {
+    "ids of an earlier client id end those of the current one": (
+        (IdGenerator, "has_made", lambda *_: True),
+        test_reply_from_before_the_clock_was_set_back_ends_no_later_write,
+    ),
     "unknown outcomes are retried": (
         (exact, "may_retry", lambda code, is_write: True),
         test_write_whose_reply_is_lost_is_not_repeated_with_a_new_id,
