@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError, shown
@@ -99,20 +100,24 @@ def union_of_sets(siblings: Sequence[Sibling[V]]) -> V:
 
 
 def _distinct(items: list[Any]) -> list[Any]:
+    typed = list(map(_with_types, items))
     try:
-        return [item for _, item in dict.fromkeys((type(item), item) for item in items)]
+        return list(dict(zip(typed, items, strict=True)).values())
     except TypeError:  # unhashable
-        typed = list(map(_with_types, items))
         return [item for at, item in enumerate(items) if typed.index(typed[at]) == at]
 
 
 def _with_types(item: Any) -> Any:
-    """Return a form of `item` for comparisons in which 1, 1.0 and True differ, as in JSON."""
+    """Return a form of `item` in which 1, 1.0 and True differ, as in JSON, and NaNs are equal."""
     if isinstance(item, dict):
         return {name: _with_types(one) for name, one in item.items()}
+    if isinstance(item, list | tuple):
+        return type(item), tuple(map(_with_types, item))
     if hasattr(item, "tolist"):  # `==` of numpy arrays gives no truth value
         return type(item), _with_types(item.tolist())
-    return type(item), list(map(_with_types, item)) if isinstance(item, list | tuple) else item
+    if is_dataclass(item):
+        return type(item), _with_types([getattr(item, one.name) for one in fields(item)])
+    return type(item), repr(item) if isinstance(item, float) else item
 
 
 def _json_list(value: Any) -> list[Any]:

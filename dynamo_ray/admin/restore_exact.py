@@ -15,7 +15,7 @@ from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
-from dynamo_ray.admin.restore_selection import own_prefix, quoted, selects
+from dynamo_ray.admin.restore_selection import own_prefix, quoted, selects, types_larger_dataset
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.tombstones import versions_of
@@ -98,10 +98,11 @@ class ExactRestorer:
         return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
+        prefix = self._source.prefix
         return [
             row
             for key, row in rows.items()
-            if selects(self._source.prefix, self._root_of(key))
+            if (selects(prefix, self._root_of(key)) or types_larger_dataset(prefix, key))
             and (composite_of_root(key) is not None) == are_roots
         ]
 
@@ -140,6 +141,10 @@ class ExactRestorer:
 
     async def _restore(self, rows: Sequence[ExactRow], deleted: Collection[bytes]) -> None:
         held = dict(zip(rows, await self._values.get([row.key for row in rows]), strict=True))
+        for row in rows:
+            # The dataset's other rows stay as they are, so they need its current types.
+            if held[row].version and types_larger_dataset(self._source.prefix, row.key):
+                del held[row]
         wanted = [
             row
             for row, found in held.items()
@@ -165,7 +170,7 @@ class ExactRestorer:
                 self._left_alone.add(root)
             if self._dry_run:
                 self._done.count(found.version, row.version)
-        self._done.keys += len(rows)
+        self._done.keys += len(held)
         self._done.written += 0 if self._dry_run else len(written)
         self._bytes += sum(len(row.value) for row in rows)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Iterator
 
-from dynamo_ray.add_ons import composite_of_part, is_thread_or_set
+from dynamo_ray.add_ons import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
@@ -25,8 +25,15 @@ def own_prefix(key: bytes) -> bytes:
 
 
 def selects(prefix: bytes, key: bytes) -> bool:
-    """Return whether `prefix` selects an exact key."""
-    return key.startswith(prefix) or (prefix[:-1] == key and prefix == own_prefix(key))
+    """Return whether `prefix` selects an exact key. A dataset's column types go with its rows."""
+    is_folder = prefix[:-1] == key and prefix == own_prefix(key)
+    return is_folder or key.startswith((prefix, COLUMNS_PREFIX + prefix))
+
+
+def types_larger_dataset(prefix: bytes, key: bytes) -> bool:
+    """Return whether `key` holds the column types of a dataset of which `prefix` is a part."""
+    is_above = key.startswith(COLUMNS_PREFIX) and (COLUMNS_PREFIX + prefix).startswith(key)
+    return is_above and not selects(prefix, key)
 
 
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:

@@ -164,6 +164,25 @@ def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize(
+    ("prefix", "current", "expected"),
+    [(b"p:", b"new", b"old"), (b"p:7", b"new", b"new"), (b"p:7", None, b"old"), (b"q", None, None)],
+)
+def test_a_prefix_restores_the_column_types_that_its_rows_need(
+    run_scenario, prefix, current, expected
+):
+    async def scenario(site: Site) -> None:
+        exact, key = site.client.exact, "dynamo-ray:columns:p:"
+        await site.client.put_many({"p:7": b"{}", "q": b"{}"}, w=3)
+        await exact.put(key, b"old")
+        await site.back_up()
+        await exact.update(key, lambda _: current)
+        await site.predicted(overwrite=True, prefix=prefix)
+        assert (await exact.get(key)).value == expected
+
+    run_scenario(scenario)
+
+
 def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         client = site.client

@@ -284,3 +284,10 @@ def test_union_of_lists_of_arrays_has_each_array_once():
     lists = [numpy.zeros(2), numpy.ones(2)], [numpy.ones(2)]
     union = dynamo_ray.union_of_sets([dynamo_ray.Sibling(one, 0) for one in lists])
     assert [one.tolist() for one in union] == [[0, 0], [1, 1]]
+
+
+def test_union_tells_nested_types_apart_and_has_equal_records_once():
+    record = make_dataclass("Record", ["scores"])
+    lists = [[(one,), record(numpy.array([numpy.nan, 1]))] for one in (1, True)]
+    union = dynamo_ray.union_of_sets([dynamo_ray.Sibling(one, 0) for one in lists])
+    assert len(union) == 3 and repr(union[::2]) == "[(1,), (True,)]"
