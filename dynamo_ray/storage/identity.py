@@ -6,7 +6,7 @@ Besides the cluster id and node id, the file holds what the node must remember a
                  could give two writes the same dot (rule fresh-ids)
     doubted      the doubted partitions (rule proven-copies)
     granted      the slots that the node received in transfers, and whose data it promised
-                 to keep (rule sealed-handover)
+                 to keep (rule synced-transfer)
     level        the feature level that a release needs to read the directory, or 0 for any release
 """
 

@@ -347,7 +347,7 @@ class Store:
         """Durably record that slots were transferred to this node, which will keep their data.
 
         `promises` is {partition: (slot, generation)}. The givers have sent all their data for these
-        partitions, so the partitions also stop being doubted (rule sealed-handover).
+        partitions, so the partitions also stop being doubted (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -2,7 +2,7 @@
 
 A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
 That is safe, because a slot changes owner only after the target has all of the source's writes. See
-the rule sealed-handover in docs/internals/invariants.md.
+the rule synced-transfer in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

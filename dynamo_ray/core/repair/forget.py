@@ -81,6 +81,6 @@ def _remove(
     held = of[key]
     of[key] = without_writers(held, writers_in(writers))
     # The removal may expose an older writer id of this node, which must not be used again
-    # (rule new-lives).
+    # (rule new-dots).
     replica.dots.watch(key, held, of[key])
     changes.add(partition, key, held, of[key], b"")

@@ -16,7 +16,7 @@ joint-removal in docs/internals/invariants.md.
 # The scan also replaces values that expired more than `times.purge_s` ago by their hashes. If only
 # some owners remove a tombstone, anti-entropy restores it and it is removed again later. A clock
 # entry may be removed even if its writer is still running, because a node that finds no entry of
-# its own in a key's clock switches to a new writer id (rule new-lives).
+# its own in a key's clock switches to a new writer id (rule new-dots).
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ data.
 
 With that confirmation the source deletes its copy (transfer_target.py). If the target cannot
 confirm, or has left the cluster, the source delivers the copy to the partition's owners as hints
-instead. See the rule sealed-handover in docs/internals/invariants.md.
+instead. See the rule synced-transfer in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

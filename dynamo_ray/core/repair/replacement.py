@@ -14,7 +14,7 @@ partition's data from the other owners (repair/rebuild.py).
 """
 
 # The steps are not recorded on disk: after a restart, the node repeats them if the partition is
-# still doubted (rule sealed-handover).
+# still doubted (rule synced-transfer).
 
 from __future__ import annotations
 

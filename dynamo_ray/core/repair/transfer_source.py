@@ -10,7 +10,7 @@ A transfer has five steps:
     4. The source publishes the target as the slot's new owner in the view.
     5. The source keeps its copy until the target confirms that it has taken over (release.py).
 
-See the rule sealed-handover in docs/internals/invariants.md.
+See the rule synced-transfer in docs/internals/invariants.md.
 """
 
 # Slots are copied one at a time, but steps 2 to 4 run in batches, because every member must process

@@ -2,7 +2,7 @@
 
 When the source has sent all data of a slot, the target fsyncs it and records on disk that it must
 keep that data. Without this record (a *grant*), the cleanup could delete the data before the
-target learns that it owns the slot. See the rule sealed-handover in docs/internals/invariants.md.
+target learns that it owns the slot. See the rule synced-transfer in docs/internals/invariants.md.
 
 The cleanup handles a few keys per tick. If the node gave the partition away and the target has
 confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed transfer,

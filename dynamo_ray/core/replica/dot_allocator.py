@@ -2,7 +2,7 @@
 
 A dot is a writer id, `node#incarnation.key_epoch`, plus a counter. A node that deletes its copy of
 a key also forgets the key's counter. So its next mint for that key takes a new key epoch, which
-makes a new writer id, and counts from 1. See the rule new-lives in docs/internals/invariants.md.
+makes a new writer id, and counts from 1. See the rule new-dots in docs/internals/invariants.md.
 """
 
 # If a dot were minted twice, any clock that covers the first version would make the second one

@@ -95,7 +95,7 @@ class Replica:
         self.owned = owned
         self.doubted: frozenset[int] = frozenset()
         # The partitions that were given away: those whose target has yet to confirm the transfer,
-        # and the others with their targets (rule sealed-handover).
+        # and the others with their targets (rule synced-transfer).
         self.unconfirmed: set[int] = set()
         self.transferred_to: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)

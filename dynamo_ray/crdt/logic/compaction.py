@@ -43,7 +43,7 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
     """Return the writer ids whose entries no replica holds any more, or will ever hold."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
     # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
-    # copy includes that sibling's removals. A pruned writer id mints no more (rule new-lives).
+    # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).
     return {
         writer
         for value in values

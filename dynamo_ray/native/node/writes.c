@@ -99,7 +99,7 @@ static bool is_retry(const Node *node, const State *held, const StoredId *put) {
     return held != NULL && (has_version_of(held, put->id) || has_mark(held, put->id));
 }
 
-/* Rule new-lives: choose a version's dot, as core/replica/dot_allocator.py does. */
+/* Rule new-dots: choose a version's dot, as core/replica/dot_allocator.py does. */
 static int choose_dot(Node *node, const Row *row, const State *held, NewVersion *version) {
     if (PySet_GET_SIZE(node->ended)) {
         PyObject *key = to_bytes(row->key);
@@ -209,7 +209,7 @@ static int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
     if (rc != 1) return rc;
     if (held.state != NULL && may_repeat_put(node, &incoming)) return 0;
     if (node->merge.result == EQUALS_HELD) return keep_held(node, row, hint_for);
-    /* Rule new-lives: a writer id of this node may have come back; see `DotAllocator.watch`. */
+    /* Rule new-dots: a writer id of this node may have come back; see `DotAllocator.watch`. */
     if (!is_same_writer(latest_own(node, &node->merge.clock), latest_own(node, held.state)))
         return 0;
     if (would_be_combined(node, row, &held, first)) return 0;

@@ -160,7 +160,7 @@ class NodeStorage(DurableLog):
 
     def grant(self, promises: Sequence[Grant]) -> bool:
         what = {one.partition: (one.slot, one.generation) for one in promises}
-        return try_write("a transfer", self.store.grant, what)  # rule sealed-handover
+        return try_write("a transfer", self.store.grant, what)  # rule synced-transfer
 
     @property
     def is_held_back(self) -> bool:

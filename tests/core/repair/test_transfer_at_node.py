@@ -2,7 +2,7 @@
 
 Cases that random simulation finds quickly are in tests/sim/guards/.
 
-Rules proven-copies, joint-removal, same-ring and sealed-handover.
+Rules proven-copies, joint-removal, same-ring and synced-transfer.
 """
 
 from __future__ import annotations

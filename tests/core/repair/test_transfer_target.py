@@ -315,7 +315,7 @@ def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
 
 
 def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
-    """The put id is remembered, so the retry is not minted (rules known-outcomes, new-lives)."""
+    """The put id is remembered, so the retry is not minted (rules known-outcomes, new-dots)."""
     at = World(ALONE, {})
     before = at.put(A, b"k")
     assert isinstance(before, Minted)

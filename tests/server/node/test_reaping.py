@@ -63,7 +63,7 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
             except TimeoutError:
                 pytest.fail(what_is_left(cluster))
             assert held(cluster, "stays")
-            # Writing the reaped key again starts a new key epoch (rule new-lives).
+            # Writing the reaped key again starts a new key epoch (rule new-dots).
             await client.put(KEYS[0], b"again", w=3)
             assert (await client.get(KEYS[0], r=3, strict=True)).value == b"again"
             # Wait for the logs to catch up with the maps, or the kill could roll back a removal.

@@ -22,7 +22,7 @@ def test_every_simulated_rule_has_a_guard() -> None:
     assert {guard.rule for guard in GUARDS} >= {
         "persist-first",
         "fresh-ids",
-        "new-lives",
+        "new-dots",
         "put-modes",
         "minimal-contexts",
         "one-merge",
@@ -37,7 +37,7 @@ def test_every_simulated_rule_has_a_guard() -> None:
         "bounded-clocks",
         "single-writer",
         "same-ring",
-        "sealed-handover",
+        "synced-transfer",
         "checked-bytes",
     }
 

@@ -384,7 +384,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a source announces the new owner only after the target has all the data",
         published_at_once,
         MOVING,
@@ -392,7 +392,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a source blocks writes during the last steps of a transfer",
         never_closed,
         MOVING,
@@ -400,7 +400,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "after blocking writes, a source sends the remaining differences",
         never_compared_again,
         BUSILY,
@@ -408,7 +408,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a target fsyncs its copies before it confirms the transfer",
         committed_before_the_fsync,
         replace(MOVING, sync_s=9.0),
@@ -416,7 +416,7 @@ GUARDS = (
         ("nothing_lost", "no_breach"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a source keeps its copy until the target confirms that it has taken over",
         confirmation_not_awaited,
         replace(MOVING, newcomers=2),
@@ -424,7 +424,7 @@ GUARDS = (
         ("nothing_lost",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a target keeps the data of a slot that it does not own yet",
         unowned_partitions_deleted,
         BUSILY,
@@ -432,7 +432,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a restarted target remembers that it must keep the moved data",
         promises_forgotten,
         replace(MOVING, operations=100, sync_us=20 * MS),
@@ -440,7 +440,7 @@ GUARDS = (
         ("reads_see_writes", "nothing_lost"),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a replacement node refuses writes until the other owners know that it owns the slot",
         replacements_are_open,
         OUSTING,
@@ -448,7 +448,7 @@ GUARDS = (
         ("reads_see_writes",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a replacement node gives its slot a generation above all earlier ones",
         replacements_continue_the_generations,
         GIVEN_TWICE,
@@ -456,7 +456,7 @@ GUARDS = (
         ("reads_see_writes",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a replacement node counts towards R only once the other owners know it owns the slot",
         replacements_open_once_published,
         GIVEN_TWICE,
@@ -464,7 +464,7 @@ GUARDS = (
         ("reads_see_writes",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a copy at a replaced node does not count towards W",
         copies_of_removed_nodes_count,
         replace(OUSTING_LATE, operations=40, think_us=60 * MS, suspect_s=3.0),
@@ -472,7 +472,7 @@ GUARDS = (
         ("reads_see_writes",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a reply from a replaced node does not count towards R",
         answers_of_removed_nodes_count,
         ASKING_LATE,
@@ -480,7 +480,7 @@ GUARDS = (
         ("reads_see_writes",),
     ),
     Guard(
-        "sealed-handover",
+        "synced-transfer",
         "a replacement node that never became an owner delivers its copies to the owners",
         unowned_copies_dropped,
         OUSTED_TWICE,

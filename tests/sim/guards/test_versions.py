@@ -251,7 +251,7 @@ GUARDS = (
         ("unique_dots", "nothing_lost"),
     ),
     Guard(
-        "new-lives",
+        "new-dots",
         "a node that does not hold a key mints for it with a new writer id",
         same_key_epoch,
         LONGER,
