@@ -24,7 +24,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.durable_log import DurableLog, durably, size_of, try_write
+from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, size_of, try_write
 from dynamo_ray.server.node.snapshots import SnapshotTask
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.writer import Writer
@@ -183,6 +183,13 @@ class RegisterStore:
             self.on_failed(problem.cut_back)
 
     def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
+        try:
+            return self._write_and_sync(batch)
+        except Exception as error:
+            # The next batch's fsync would acknowledge these votes too (rule fsynced-votes).
+            end_process(error)
+
+    def _write_and_sync(self, batch: list[PersistVotes]) -> AppendFailedError | None:
         if (log := self.log or self._reopen()) is None:
             path = f"{self._home.name}/{FOLDER}"
             return AppendFailedError(

@@ -102,6 +102,14 @@ def test_unexpected_error_in_an_append_ends_the_process(machine, monkeypatch):
         machine.append(b"a")
 
 
+@pytest.mark.parametrize("machine", ["ordinary"], indirect=True)
+def test_unexpected_error_before_votes_are_appended_ends_the_process(machine, monkeypatch):
+    registers = open_registers("n1", CONFIG, MEMBER)
+    monkeypatch.setattr(registers, "_renew", lambda: 1 / 0)
+    with pytest.raises(ProcessEnded):
+        registers._append([])
+
+
 def test_incarnations_increase_across_power_losses_although_the_clock_goes_back(machine):
     before = machine.log.new_incarnation(1 << 44)
     machine.restart_after_power_loss()
