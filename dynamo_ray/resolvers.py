@@ -115,8 +115,11 @@ def _with_types(item: Any) -> Any:
         return type(item), tuple(map(_with_types, item))
     if hasattr(item, "tolist"):  # `==` of numpy arrays gives no truth value
         return type(item), _with_types(item.tolist())
-    if is_dataclass(item):
-        return type(item), _with_types([getattr(item, one.name) for one in fields(item)])
+    if isinstance(item, set | frozenset):
+        return type(item), frozenset((type(one), one) for one in item)
+    if is_dataclass(type(item)):
+        compared = [getattr(item, one.name) for one in fields(item) if one.compare]
+        return type(item), _with_types(compared)
     return type(item), repr(item) if isinstance(item, float) else item
 
 

@@ -15,7 +15,7 @@ from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
-from dynamo_ray.admin.restore_selection import own_prefix, quoted, selects, types_larger_dataset
+from dynamo_ray.admin.restore_selection import has_types_of_rows, own_prefix, quoted, selects
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.tombstones import versions_of
@@ -102,7 +102,7 @@ class ExactRestorer:
         return [
             row
             for key, row in rows.items()
-            if (selects(prefix, self._root_of(key)) or types_larger_dataset(prefix, key))
+            if (selects(prefix, self._root_of(key)) or has_types_of_rows(prefix, key))
             and (composite_of_root(key) is not None) == are_roots
         ]
 
@@ -142,8 +142,8 @@ class ExactRestorer:
     async def _restore(self, rows: Sequence[ExactRow], deleted: Collection[bytes]) -> None:
         held = dict(zip(rows, await self._values.get([row.key for row in rows]), strict=True))
         for row in rows:
-            # The dataset's other rows stay as they are, so they need its current types.
-            if held[row].version and types_larger_dataset(self._source.prefix, row.key):
+            # Rows that are not in the backup remain, and they need the current column types.
+            if held[row].version and has_types_of_rows(self._source.prefix, row.key):
                 del held[row]
         wanted = [
             row

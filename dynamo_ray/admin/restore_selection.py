@@ -25,15 +25,15 @@ def own_prefix(key: bytes) -> bytes:
 
 
 def selects(prefix: bytes, key: bytes) -> bool:
-    """Return whether `prefix` selects an exact key. A dataset's column types go with its rows."""
-    is_folder = prefix[:-1] == key and prefix == own_prefix(key)
-    return is_folder or key.startswith((prefix, COLUMNS_PREFIX + prefix))
+    """Return whether `prefix` selects an exact key."""
+    return key.startswith(prefix) or (prefix[:-1] == key and prefix == own_prefix(key))
 
 
-def types_larger_dataset(prefix: bytes, key: bytes) -> bool:
-    """Return whether `key` holds the column types of a dataset of which `prefix` is a part."""
-    is_above = key.startswith(COLUMNS_PREFIX) and (COLUMNS_PREFIX + prefix).startswith(key)
-    return is_above and not selects(prefix, key)
+def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
+    """Return whether an unselected exact key has the column types of rows that `prefix` selects."""
+    table = key.removeprefix(COLUMNS_PREFIX)
+    overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
+    return overlaps and not selects(prefix, key)
 
 
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:

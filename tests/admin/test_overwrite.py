@@ -166,7 +166,7 @@ def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
 
 @pytest.mark.parametrize(
     ("prefix", "current", "expected"),
-    [(b"p:", b"new", b"old"), (b"p:7", b"new", b"new"), (b"p:7", None, b"old"), (b"q", None, None)],
+    [(b"p", None, b"old"), (b"p:", b"new", b"new"), (b"p:7", None, b"old"), (b"q", None, None)],
 )
 def test_a_prefix_restores_the_column_types_that_its_rows_need(
     run_scenario, prefix, current, expected
