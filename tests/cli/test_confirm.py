@@ -31,7 +31,7 @@ async def in_a_coroutine(change: options.Change) -> None:
     print("confirmed" if confirmed(change, "the plan") else "dry")
 
 from cli import main
-main._application = lambda: app
+main._application = lambda *typed: app
 main.run()
 """
 
