@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 CONFTEST = Path(__file__).with_name("conftest.py")
 # Run in a single process, and in pytest-xdist workers as `make test` does.
 HOW = pytest.mark.parametrize("how", [(), ("-n", "2")], ids=["alone", "in workers"])

@@ -22,6 +22,7 @@ def as_siblings(lists: list[list[object]]) -> list[Sibling]:
     return [Sibling(json.dumps(one).encode(), 0) for one in lists]
 
 
+@pytest.mark.extended
 @given(siblings)
 def test_last_write_wins_returns_one_of_latest_values(given_: list[Sibling]) -> None:
     value = last_write_wins(given_)
@@ -34,6 +35,7 @@ def test_last_write_wins_takes_last_sibling_on_equal_time() -> None:
     assert last_write_wins(tie) == b"b"
 
 
+@pytest.mark.extended
 @given(sets)
 def test_union_contains_exactly_all_items(lists: list[list[object]]) -> None:
     united = json.loads(union_of_sets(as_siblings(lists)))
@@ -41,6 +43,7 @@ def test_union_contains_exactly_all_items(lists: list[list[object]]) -> None:
     assert {json.dumps(item) for item in united} == texts and len(united) == len(texts)
 
 
+@pytest.mark.extended
 @given(sets)
 def test_a_union_does_not_depend_on_the_order(lists: list[list[object]]) -> None:
     there, back = as_siblings(lists), as_siblings(lists)[::-1]

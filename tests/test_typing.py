@@ -95,6 +95,7 @@ def pyright(files):
             yield one["file"], one["range"]["start"]["line"] + 1, one["message"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("checker", [mypy, pyright])
 def test_exactly_the_mistakes_are_reported(checker, tmp_path, monkeypatch):
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # it would look for a newer release

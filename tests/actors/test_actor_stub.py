@@ -60,6 +60,7 @@ def test_actor_classes_have_all_methods_of_first_release() -> None:
         assert methods - {*dir(getattr(members, one.name))} == set()
 
 
+@pytest.mark.extended
 def test_wrapped_actor_loads_without_installed_package() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOADED],

@@ -168,6 +168,7 @@ import pandas  # whoever does want it gets it
 """
 
 
+@pytest.mark.extended
 def test_node_process_imports_arrow_without_pandas() -> None:
     """A node avoids importing pandas, which would double its startup CPU time and add 40 MB."""
     subprocess.run([sys.executable, "-c", WARMED_UP], check=True, timeout=60)

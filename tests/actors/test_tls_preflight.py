@@ -31,6 +31,7 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
     assert result.endswith(f"is not signed by the authority in {folder}/ca.crt on west")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("encrypt", "host", "words"),
     [("/nowhere", HERE, "cannot be read"), ("", "10.9.8.7", "is not for 10.9.8.7, where")],

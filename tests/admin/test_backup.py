@@ -85,6 +85,7 @@ def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("nodes", "partitions"), [(3, 8), (7, 32), (4, 2)])
 def test_backup_is_restored_into_cluster_of_another_size(
     tmp_path: Path, nodes: int, partitions: int
@@ -146,6 +147,7 @@ def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:

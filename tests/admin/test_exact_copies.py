@@ -80,6 +80,7 @@ def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_exact_scan_misses_no_key_while_partitions_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +106,7 @@ def test_exact_scan_misses_no_key_while_partitions_move(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
@@ -194,6 +196,7 @@ def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Path) -> None:
     """Losing two of three disks does not prevent a backup of a cluster without exact keys."""
 

@@ -44,6 +44,7 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:

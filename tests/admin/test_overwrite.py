@@ -26,6 +26,8 @@ from dynamo_ray.resolvers import last_write_wins
 from tests.admin.test_backup import back_up, ignore, rewrite_manifest
 from tests.support.loopback import Loopback, run, until
 
+pytestmark = pytest.mark.extended
+
 SMALL = Settings(partitions=4)
 
 

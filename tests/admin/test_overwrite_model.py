@@ -47,6 +47,7 @@ async def change(client: AsyncClient, rng: Random, model: Model, kind: str, key:
     model[kind, key] = set() if is_delete else {value}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_overwriting_restore_agrees_with_a_dict_model(run_scenario: Any, seed: int) -> None:  # noqa: F811
     rng, model = Random(seed), Model()

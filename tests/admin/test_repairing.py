@@ -51,6 +51,7 @@ def forget(server: NodeServer, count: int) -> int:
     return gone
 
 
+@pytest.mark.extended
 def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None:
     async def scenario() -> None:
         # No hints are kept, as if the stand-ins were full or had died too.
@@ -70,6 +71,7 @@ def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None
     run(scenario(), 40)
 
 
+@pytest.mark.extended
 def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:

@@ -128,6 +128,7 @@ def test_large_states_come_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("page_keys", "when"), [(200, 1), (7, 1), (7, 2), (7, 3)])
 def test_partition_read_misses_no_key_while_hints_are_delivered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page_keys: int, when: int

@@ -98,6 +98,7 @@ def before_question(
     return done
 
 
+@pytest.mark.extended
 def test_partition_read_follows_moves_since_the_reader_was_opened(
     tmp_path: Path,
 ) -> None:
@@ -117,6 +118,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [COPY, SCAN])
 @pytest.mark.parametrize("is_new", [False, True])
 def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
@@ -175,6 +177,7 @@ def test_partition_read_includes_hints_at_a_node_that_just_joined(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_is_complete_if_a_partition_moves_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,6 +259,7 @@ def test_verify_compares_the_current_owners(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", [Compare, Enumerate])
 def test_verify_reports_no_false_difference_if_a_partition_moves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: type
@@ -360,6 +364,7 @@ def test_verify_names_a_node_that_stops_answering_midway(
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dry_run", [False, True])
 def test_restore_uses_the_current_owners(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dry_run: bool

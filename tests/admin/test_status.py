@@ -54,6 +54,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -151,6 +152,7 @@ def test_scan_finds_every_key_once(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_scan_pages_through_a_large_partition(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +169,7 @@ def test_scan_pages_through_a_large_partition(
     run(scenario(), 30)
 
 
+@pytest.mark.extended
 def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         token = threaded.cluster.token
@@ -217,6 +220,7 @@ def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> 
         assert asyncio.run(notebook()) == ("loopback", [])
 
 
+@pytest.mark.extended
 def test_scan_includes_hinted_copies_and_refuses_partial_results(
     tmp_path: Path,
 ) -> None:

@@ -17,6 +17,8 @@ from benchmarks.machines.meters import CLIENT, ROLES, Priced, Prices
 from benchmarks.machines.throughput import control, gains
 from benchmarks.machines.trial import Trial
 
+pytestmark = pytest.mark.extended
+
 PRICES = Prices(4e-6, 1e-6, 1e-6, dict.fromkeys(ROLES, 0.5e-6), dict.fromkeys(ROLES, 5e-9))
 SMALL = Trial(PRICES, (3, 6), clients=1, callers=8, operations=800, meter_type=Priced)
 

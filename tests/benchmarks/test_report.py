@@ -28,6 +28,7 @@ def flat(milliseconds: float, calls: int) -> Round:
     return a_round([milliseconds] * calls, elapsed_s=calls * milliseconds / 1000)
 
 
+@pytest.mark.extended
 class TestPercentile:
     def test_percentile_is_an_observed_latency(self) -> None:
         assert report.percentile([float(n) for n in range(1, 101)], 500) == 50.0

@@ -29,6 +29,7 @@ def test_generated_directory_has_all_keys_in_expected_files(tmp_path: Path, kind
     store._disk.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("native", "most"), [("0", 300), pytest.param("1", 100, marks=needs_fast_path)]
 )
@@ -45,6 +46,7 @@ def test_memory_overhead_per_key_is_below_target(
     assert most / 2 < found["counted_overhead"] < most
 
 
+@pytest.mark.extended
 def test_single_node_serves_and_recovers_after_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         node, space = Alone("alone"), Keyspace(keys=2000)

@@ -46,6 +46,7 @@ def test_run_is_rejected_if_disabling_merkle_updates_has_no_effect(marked: int, 
         upkeep.check(taken)
 
 
+@pytest.mark.extended
 def test_merkle_updates_can_be_switched_off_and_on(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = Settings(partitions=8, times=Times(repair_s=upkeep.ONCE_S))

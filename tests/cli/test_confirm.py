@@ -36,6 +36,7 @@ main.run()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @pytest.mark.parametrize(
     "typed, code, out, said",

@@ -36,6 +36,7 @@ def test_cluster_option_after_command_overrides_one_before_it(dr: Command, carts
     assert dr("--cluster", "carts", "get", "k", "-c", "nowhere").code == 7
 
 
+@pytest.mark.extended
 def test_cluster_option_overrides_environment(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

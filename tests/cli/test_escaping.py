@@ -28,6 +28,7 @@ def test_every_control_character_is_escaped_and_json_keeps_its_meaning() -> None
     assert escaped(plain := "שלום\t👩\u200d💻\r\n") == plain
 
 
+@pytest.mark.extended
 def test_no_command_prints_control_characters_to_a_terminal(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -139,6 +139,7 @@ def test_cluster_name_without_option_suggests_option(dr: Command, command: str) 
     assert other.code == 2 and "unexpected extra argument(s) (nobody)" in other.err
 
 
+@pytest.mark.extended
 def test_a_shell_completes_commands_and_the_names_of_clusters(
     dr_in_a_process: Command, at_home: Path
 ) -> None:

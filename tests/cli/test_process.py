@@ -13,6 +13,8 @@ import pytest
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 # Runs a command, and lists the slow modules that it imported on the last line of stderr.
 WATCHED = """
 import sys

@@ -15,6 +15,7 @@ def test_version_command_prints_version(dr: Command) -> None:
     assert dr("version").out.startswith(b"dynamo-ray")
 
 
+@pytest.mark.extended
 def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> None:
     """`version` explains a disabled fast path. Uses a subprocess, which has not loaded it yet."""
     shown = dr_in_a_process("version", DYNAMO_RAY_NATIVE="0")
@@ -25,6 +26,7 @@ def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> Non
     assert report["tls"] == "Python: native TLS needs the C library"
 
 
+@pytest.mark.extended
 def test_missing_c_extension_is_reported_once_unless_it_is_switched_off(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

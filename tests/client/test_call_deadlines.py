@@ -200,6 +200,7 @@ def check_closing(attempt: Callable[[], list[End]]) -> None:
     pytest.fail(f"late: {late}")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", PLACES)
 def test_each_call_ends_in_time(site: Site, place: str) -> None:
     client = site.clients[0]
@@ -284,11 +285,13 @@ async def together(names: Iterable[str], client: Any) -> list[End]:
     return await asyncio.gather(*(timed(CALLS[name], client) for name in names))
 
 
+@pytest.mark.extended
 def test_each_awaited_call_ends_in_time(site: Site) -> None:
     client = site.awaited[0]
     check(lambda names: site.threaded.run(together(names, client)))
 
 
+@pytest.mark.extended
 def test_async_client_is_refused_in_other_event_loops(site: Site) -> None:
     """Calls from a loop in another thread or in a forked child raise BadRequestError."""
     client = site.awaited[0]
@@ -308,6 +311,7 @@ def test_async_calls_after_close_are_refused_at_once(site: Site) -> None:
         assert isinstance(end.error, dynamo_ray.ClosedError) and end.took_s < LATE_S
 
 
+@pytest.mark.extended
 def test_async_calls_in_progress_end_soon_after_close(site: Site) -> None:
     async def both(names: list[str]) -> list[End]:
         client = site.awaited.pop()

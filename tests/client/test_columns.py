@@ -46,6 +46,7 @@ ITEMS = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(st.lists(ITEMS, max_size=8))
 def test_frame_payload_equals_msgpack_output(fields: list[Any]) -> None:
     assert pack([1, 2, *fields])[HEADER_BYTES:] == msgpack.packb([1, 2, *fields])

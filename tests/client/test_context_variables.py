@@ -26,6 +26,7 @@ class Large:
     pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CALLS)
 def test_context_of_a_finished_call_is_released(tmp_path, name):
     async def call(client):

@@ -69,6 +69,7 @@ class ByItself(Made):
         return AsyncClient(session).with_options(**options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
 def test_each_kind_of_client_passes_the_common_suite(

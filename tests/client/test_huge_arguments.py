@@ -177,6 +177,7 @@ def test_shared_dict_takes_a_mapping_as_dict_does(client):
     assert fields.read() == dict(headers) == {"a": "first"}
 
 
+@pytest.mark.extended
 def test_long_iterator_is_accepted_if_it_fits(client):
     many, items = 5_100_000, client.shared_set(fresh())
     assert list(client.get_many(repeat("k", many))) == ["k"]

@@ -16,6 +16,8 @@ from dynamo_ray.wire.tls import encryption
 from tests.support.loopback import Threaded
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
+pytestmark = pytest.mark.extended
+
 PROGRAMS = Path(__file__).with_name("server_programs.py")
 
 

@@ -110,6 +110,7 @@ def use(client: Client) -> None:
 """
 
 
+@pytest.mark.extended
 def test_mypy_knows_parameters_and_results(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

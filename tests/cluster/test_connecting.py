@@ -432,6 +432,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
     run(scenario(), 60)
 
 
+@pytest.mark.extended
 def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray_elsewhere: RayElsewhere
 ) -> None:

@@ -82,6 +82,7 @@ def test_split_read_returns_each_live_key_once(served: Threaded, monkeypatch: An
     assert len(rows) == len(dict(rows)) and dict(rows) == {**WANTED, b"twice": b"2"}
 
 
+@pytest.mark.extended
 def test_siblings_raise_error_or_are_listed_or_resolved(served: Threaded) -> None:
     with pytest.raises(ConflictError, match=r"the key b'twice' has 2") as caught:
         rows_of(ReadSpec(arguments(served), "error", None))
@@ -186,6 +187,7 @@ def test_a_block_that_cannot_be_written_fails_alone(
         sum_counts([tally])
 
 
+@pytest.mark.extended
 def test_write_ends_with_error_if_no_node_is_reachable(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.5)
     with Threaded(tmp_path, nodes=3) as threaded:

@@ -103,6 +103,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Hosts:
     return Hosts(tmp_path, monkeypatch)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("spread", [False, True])
 def test_deletion_finishes_after_an_interruption_at_any_step(hosts: Hosts, spread: bool) -> None:
     for step in range(1, 20):

@@ -25,6 +25,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["json", "msgpack", "cloudpickle"])
 @given(value=plain)
 def test_plain_values_round_trip(name: str, value: Any) -> None:
@@ -111,6 +112,7 @@ def as_decoded(name: str, value: Any) -> Any:
     return value
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["bytes", "utf8", "json", "msgpack", "arrow"])
 @given(value=anything)
 def test_any_value_round_trips_or_is_refused(name: str, value: Any) -> None:

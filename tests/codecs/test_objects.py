@@ -93,12 +93,14 @@ def peak_bytes(call: Any, argument: Any) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 @seed(1)
 @given(values)
 def test_values_round_trip_with_their_types(value: Any) -> None:
     assert described(decode(encode(value))) == described(value)
 
 
+@pytest.mark.extended
 @seed(1)
 @given(
     st_numpy.arrays(

@@ -39,6 +39,7 @@ def test_value_refuses_new_attributes() -> None:
         Pair(1).other = 2  # type: ignore[attr-defined]
 
 
+@pytest.mark.extended
 def test_type_checker_refuses_to_change_a_value(tmp_path: Path) -> None:
     """Run mypy with the directory and options of `make lint`, so that its cache is reused."""
     changed = tmp_path / "changed.py"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from dynamo_ray import (
     BadRequestError,
     ClosedError,
@@ -39,6 +41,7 @@ def delay(monkeypatch, method, seconds):
     monkeypatch.setattr(AsyncClient, method, delayed)
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_a_thousand_changes_of_each_kind_take_a_few_requests(cluster, client):
     traced, kinds = recording(client)
@@ -121,6 +124,7 @@ async def test_change_that_is_cancelled_while_it_waits_is_not_made(cluster, clie
     assert not client._changes._schedules
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_batch_goes_on_until_its_last_caller_is_cancelled(cluster, client, monkeypatch):
     delay(monkeypatch, "put", 1)
@@ -198,6 +202,7 @@ async def test_waiting_changes_fail_together_if_no_member_answers(cluster, clien
     assert not client._changes._schedules
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_changes_wait_as_long_as_earlier_ones_succeed(cluster, client, monkeypatch):
     delay(monkeypatch, "put", 0.5)
@@ -208,6 +213,7 @@ async def test_changes_wait_as_long_as_earlier_ones_succeed(cluster, client, mon
         )
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_changes_wait_as_long_as_other_requests_are_answered(cluster, client, monkeypatch):
     delay(monkeypatch, "put", 3)

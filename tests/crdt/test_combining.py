@@ -53,6 +53,7 @@ def discard(item):
     return Change(entries.remove_items({item}, None))
 
 
+@pytest.mark.extended
 @given(st.lists(EDITS, max_size=5), st.lists(EDITS, max_size=8))
 def test_combined_edit_has_the_effect_and_results_of_its_parts_in_order(before, edits):
     held = set()
@@ -64,6 +65,7 @@ def test_combined_edit_has_the_effect_and_results_of_its_parts_in_order(before, 
     assert held == in_order
 
 
+@pytest.mark.extended
 @given(st.lists(st.builds(Change, EDITS, st.integers(0, 1)), max_size=12), st.randoms())
 def test_batches_have_the_effect_of_the_order_of_arrival_however_they_end(changes, rng):
     schedule, running, held, in_order = Schedule(max_bytes=3), [], set(), set()

@@ -268,6 +268,7 @@ def test_known_limit_backup_from_before_clock_pruning_brings_an_item_back(copies
 # ---- thinning
 
 
+@pytest.mark.extended
 def test_repeated_additions_with_restarts_keep_the_value_small(copies):
     items, most = range(100), 0
     for repeat in range(600):
@@ -283,6 +284,7 @@ def test_repeated_additions_with_restarts_keep_the_value_small(copies):
     assert most <= 2 * len(items) + compaction.SPARE_REPEATS
 
 
+@pytest.mark.extended
 def test_flag_that_is_set_again_and_again_stays_small(copies):
     for _ in range(700):
         copies.run(copies.flag.set())

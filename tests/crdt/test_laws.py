@@ -159,6 +159,7 @@ def test_malformed_body_is_reported_as_damaged(rows):
         shared_contents(header(Kind.DICT) + msgpack.packb(rows))
 
 
+@pytest.mark.extended
 def test_value_with_altered_bytes_is_read_or_reported_as_damaged(rngs):
     errors = []
     for rng in rngs:

@@ -11,6 +11,8 @@ from dynamo_ray.core.versions.version import Kind
 from dynamo_ray.crdt.logic import compaction, policy
 from tests.crdt.model import GET, NODES, Call, Copies
 
+pytestmark = pytest.mark.extended
+
 STEPS = 90
 
 

@@ -84,6 +84,7 @@ async def test_additions_succeed_without_a_read_quorum(cluster, client):
     )
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_additions_alone_keep_the_siblings_few(cluster, client):
     for item in range(200):
@@ -132,6 +133,7 @@ async def twenty_writers(cluster, change, each):
 LARGE = "x" * 2 * policy.SMALL_BYTES
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_one_of_twenty_adding_clients_compacts_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").add(LARGE)
@@ -143,6 +145,7 @@ async def test_one_of_twenty_adding_clients_compacts_a_large_set(cluster, client
     assert await client.shared_set("set").read() == {LARGE, *range(400)}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_one_of_twenty_removing_clients_compacts_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").update([LARGE, *range(160)])
@@ -152,6 +155,7 @@ async def test_one_of_twenty_removing_clients_compacts_a_large_set(cluster, clie
     assert await client.shared_set("set").read() == {LARGE}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_one_of_twenty_assigning_clients_compacts_a_large_dict(cluster, client, monkeypatch):
     await client.shared_dict("dict").update(large=LARGE)
@@ -171,6 +175,7 @@ async def expiries_s(client, key):
     return [(one.expiry_ms - runtime.wall_ms()) / 1000 for one in large]
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_twenty_clients_share_the_compactions_that_renew_a_ttl(cluster, client, monkeypatch):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
@@ -201,6 +206,7 @@ async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypa
     assert {one.expiry_ms for one in state_of(await client.get("set")).versions} == {expiry_ms}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, client, monkeypatch):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
@@ -214,6 +220,7 @@ async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, clie
     assert await items.read() == {1}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_lifetime_is_renewed_in_time_after_a_client_died_while_compacting(cluster, client):
     for ttl_s in (1, 4):
@@ -259,6 +266,7 @@ async def test_change_whose_ttl_renewal_fails_has_an_unknown_outcome(cluster, cl
     assert failure.value.maybe_applied
 
 
+@pytest.mark.extended
 @on_cluster(value_bytes=20_000)
 async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluster, client):
     await client.shared_set("set", ttl_s=8).add(LARGE)
@@ -275,6 +283,7 @@ async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluste
     assert await client.shared_set("set").read() == added
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_additions_go_on_after_a_client_died_while_compacting(cluster, client):
     await client.shared_set("set").add(LARGE)
@@ -298,6 +307,7 @@ async def test_changes_of_a_large_set_are_small(cluster, client):
     assert len(items) == 10_000 and "item-000000007" not in items
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_emptied_set_is_one_short_value(cluster, client):
     """A deleted map once left a tombstone as a sibling in Riak (yokozuna issue 423)."""
@@ -323,6 +333,7 @@ async def test_set_that_outgrows_a_value_says_so_and_can_be_shrunk(cluster, clie
     assert await big.read() == {added[0], "fits"}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_whole_set_expires_after_its_last_change(cluster, client):
     cart = client.shared_set("cart", ttl_s=10)

@@ -53,6 +53,7 @@ async def stored_keys(exact):
     return [key async for key in exact.keys("dynamo-ray:first-seen:")]
 
 
+@pytest.mark.extended
 def test_first_occurrence_of_each_key_is_true_in_order(tmp_path):
     async def scenario(cluster, exact):
         assert await exact.first_seen([]) == []
@@ -133,6 +134,7 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_added(tmp_path, monke
     on_cluster(tmp_path, scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_loss_of_a_majority_while_keys_are_added_is_an_unknown_outcome(tmp_path, monkeypatch, when):
     async def scenario(cluster, exact):
@@ -372,6 +374,7 @@ def test_stored_digests_are_unchanged():
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_each_key_is_first_exactly_once_while_members_fail(tmp_path, seed):
     rng, firsts, named = random.Random(seed), Counter(), set()

@@ -15,6 +15,8 @@ from dynamo_ray.first_seen.logic.checksums import decode_record
 from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from tests.first_seen.test_calls import first_seen, on_cluster, stored_keys
 
+pytestmark = pytest.mark.extended
+
 KEYS = ["a", "b", "c"]
 CHANGES = {
     "deleted": lambda value, twin: None,

@@ -102,6 +102,7 @@ class Fault:
         intercept(saver, hook)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_operation_that_dies_is_atomic_and_the_next_run_cleans_up(name, tmp_path):
     """The process dies at a write, of which half arrives if it has several keys."""
@@ -135,6 +136,7 @@ def test_operation_that_dies_is_atomic_and_the_next_run_cleans_up(name, tmp_path
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arrives", ["in time", "after the retry"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path):
@@ -171,6 +173,7 @@ def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path)
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("slow", "fast"),
     [

@@ -95,6 +95,7 @@ async def run_in_a_turn(graph, saver):
         return await run_again(graph, saver)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("then", [run_again, update, read, delete, run_in_a_turn])
 @pytest.mark.parametrize("cancel", [cancel_through_anyio, cancel_twice])
 def test_next_use_of_a_thread_follows_the_writes_of_a_cancelled_run(compare, cancel, then):
@@ -108,6 +109,7 @@ def test_next_use_of_a_thread_follows_the_writes_of_a_cancelled_run(compare, can
     compare(program)
 
 
+@pytest.mark.extended
 def test_turn_whose_block_is_cancelled_is_free_for_the_next(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), says("a"), says("last", 1))
@@ -121,6 +123,7 @@ def test_turn_whose_block_is_cancelled_is_free_for_the_next(in_virtual_time):
     in_virtual_time(scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 def test_run_that_is_cancelled_at_any_moment_does_not_refuse_the_next(in_virtual_time, durability):
     async def scenario(saver):
@@ -213,6 +216,7 @@ ASKING = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("in_task", [False, True], ids=["timeout", "wait_for"])
 @pytest.mark.parametrize("kind", ASKING)
@@ -230,6 +234,7 @@ def test_answer_that_was_cancelled_can_be_replaced(compare, kind, in_task, by_id
     compare(program)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("kind", ASKING)
 def test_answer_that_was_cancelled_in_another_process_can_be_replaced(
@@ -311,6 +316,7 @@ async def rate_the_first_checkpoint(saver):
     return {"log": [("task", "note", 1) in (await saver.aget_tuple(first.config)).pending_writes]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["graph", "subgraph", "subgraph without checkpoints"])
 @pytest.mark.parametrize(
     "action",
@@ -591,6 +597,7 @@ def test_metadata_takes_what_the_savers_for_sql_take(saver):
     assert [one.metadata for one in saver.list(on(), filter={"id": 2**70})] == [metadata]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("end", ["fails", "returns beside a question", "times out", "AnyIO"])
 def test_background_worker_that_outlives_its_graph_node_starts_separate_runs(

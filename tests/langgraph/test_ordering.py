@@ -63,6 +63,7 @@ async def view(saver, thread_id="t"):
     return seen
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ["as listed", "oldest first", 1, 2])
 def test_history_survives_imports_in_any_order_and_rewritten_metadata(in_virtual_time, order):
     async def scenario(saver):
@@ -97,6 +98,7 @@ async def ids(saver, thread_id="t"):
     return listed
 
 
+@pytest.mark.extended
 def test_parent_is_never_later_than_its_child_whatever_the_clocks_said(in_virtual_time):
     async def scenario(saver):
         for order in itertools.permutations([("9", None), ("7", "9"), ("5", "7"), ("6", "5")]):

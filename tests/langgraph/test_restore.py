@@ -18,6 +18,7 @@ async def grow(saver, thread_id, steps):
     await step(saver, thread_id, large=os.urandom(100_000))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mistake", ["continue", "prune", "delete", "delete and continue"])
 def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake, tmp_path):
     async def story():

@@ -93,6 +93,7 @@ def test_checkpoint_from_a_clock_that_was_ahead_is_found_behind_later_pages(
     in_virtual_time(scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("missing", [0, 2, 3, -1])
 def test_missing_page_is_noticed_in_any_part_of_a_listing(in_virtual_time, monkeypatch, missing):
     monkeypatch.setattr(page_listing, "FIRST_KEYS", 3)

@@ -101,6 +101,7 @@ def test_interrupt_in_a_subgraph_resumes_and_deletion_leaves_no_key(saver):
 # ---- sizes
 
 
+@pytest.mark.extended
 def test_checkpoint_of_40_mb_is_stored_once_and_stays_when_nodes_do_not_write_it(saver):
     class State(TypedDict):
         file: bytes
@@ -128,6 +129,7 @@ def test_checkpoint_with_many_channels_and_large_metadata_exceeds_no_limit(saver
     assert found.pending_writes == [("task", *write) for write in values.items()]
 
 
+@pytest.mark.extended
 def test_wide_step_keeps_all_writes_in_few_requests(saver):
     builder = StateGraph(Log).add_node("work", lambda number: {"log": [f"{number:300}"]})
     builder.add_conditional_edges(START, lambda _: [Send("work", n) for n in range(200)])
@@ -142,6 +144,7 @@ def test_wide_step_keeps_all_writes_in_few_requests(saver):
 # ---- cost
 
 
+@pytest.mark.extended
 def test_reading_a_thread_costs_one_get_and_listing_reads_each_page_once(saver):
     graph = counting(saver, 150)
     graph.invoke({"count": 0}, on())
@@ -168,6 +171,7 @@ def test_reading_a_thread_costs_one_get_and_listing_reads_each_page_once(saver):
 # ---- delta channels
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("snapshot_frequency", [4, 1000])
 def test_delta_channel_survives_prune_copy_and_the_deletion_of_runs(

@@ -42,6 +42,7 @@ def names(items):
     return [(item.namespace, item.key) for item in items]
 
 
+@pytest.mark.extended
 def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
     puts = [
         PutOp(namespace, key, {"n": number, "tags": (key,), "about": {"depth": len(namespace)}})
@@ -153,6 +154,7 @@ def test_values_come_back_as_from_the_store_in_memory(with_store):
     with_store(scenario)
 
 
+@pytest.mark.extended
 def test_large_item_is_replaced_atomically_and_leaves_no_pieces(with_store, monkeypatch):
     monkeypatch.setattr(layout, "PIECE_BYTES", 1000)
 

@@ -122,6 +122,7 @@ def test_sample_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_that_hangs_for_long_stays_silent_until_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +144,7 @@ def test_node_that_hangs_for_long_stays_silent_until_killed(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_collector_reads_encrypted_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENVIRONMENT, str(write(tmp_path / "tls", trustme.CA())))
 

@@ -61,6 +61,7 @@ def _up(served: Service) -> dict[str, str]:
     return latest.states if latest else {}
 
 
+@pytest.mark.extended
 def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         cluster = Loopback(tmp_path, nodes=3, coordinators=1)
@@ -91,6 +92,7 @@ def _cluster_seen(served: Service) -> str:
     return latest.status.cluster_id if latest else ""
 
 
+@pytest.mark.extended
 def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
     """The site follows a new cluster with other ports and another token, and resets its history."""
 

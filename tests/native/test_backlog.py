@@ -82,6 +82,7 @@ def overload(monkeypatch):
         yield Overload(model)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keys", [1, 4])
 def test_requests_beyond_the_limit_wait_and_are_served_without_python(overload, monkeypatch, keys):
     with counting(monkeypatch, Coordinator, "_count_begun") as in_python:
@@ -93,6 +94,7 @@ def test_requests_beyond_the_limit_wait_and_are_served_without_python(overload, 
     assert not in_python
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("clients", "most"), [(1, SMALL_KEYS - LIMIT), (6, BACKLOG_FACTOR * LIMIT)], ids=["one", "all"]
 )
@@ -104,6 +106,7 @@ def test_backlog_is_bounded_and_the_rest_is_refused(overload, clients, most):
     assert outcomes.keys() == {"ok", Code.OVERLOADED} and outcomes.total() == 200 * clients
 
 
+@pytest.mark.extended
 def test_idle_client_does_not_wait_behind_batches(overload, monkeypatch):
     monkeypatch.setattr(ConcurrencyLimit, "inline_keys", 256)
     idle = overload.clients.pop()
@@ -116,6 +119,7 @@ def test_idle_client_does_not_wait_behind_batches(overload, monkeypatch):
     assert overload.outcomes() == {"ok": 17}
 
 
+@pytest.mark.extended
 def test_request_that_expires_in_the_backlog_is_not_started(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(LIMIT), 1)
@@ -124,6 +128,7 @@ def test_request_that_expires_in_the_backlog_is_not_started(overload):
     assert overload.outcomes() == {"ok": LIMIT, Code.OVERLOADED: 5}
 
 
+@pytest.mark.extended
 def test_backlog_empties_while_no_node_answers(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
@@ -132,6 +137,7 @@ def test_backlog_empties_while_no_node_answers(overload):
     assert overload.outcomes().total() == 120
 
 
+@pytest.mark.extended
 def test_backlog_is_served_after_a_client_and_a_node_are_lost(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
@@ -144,6 +150,7 @@ def test_backlog_is_served_after_a_client_and_a_node_are_lost(overload):
     assert overload.outcomes() == {"ok": 100}
 
 
+@pytest.mark.extended
 def test_coordinator_that_leaves_answers_its_backlog(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
@@ -153,6 +160,7 @@ def test_coordinator_that_leaves_answers_its_backlog(overload):
     assert overload.outcomes() == {"ok": LIMIT, Code.NOT_READY: 120 - LIMIT}
 
 
+@pytest.mark.extended
 def test_slow_path_request_leaves_later_requests_on_the_fast_path(overload, monkeypatch):
     retry = replace(overload.gets(1)[0], options=RequestOptions(0, False, again=True))
     with counting(monkeypatch, Coordinator, "_count_begun") as in_python:
@@ -163,6 +171,7 @@ def test_slow_path_request_leaves_later_requests_on_the_fast_path(overload, monk
     assert len(in_python) == 6
 
 
+@pytest.mark.extended
 def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monkeypatch):
     ring, keys = overload.server.ring, overload.cluster.keys
     slow, core = ring.members[0].node, overload.clients[0]
@@ -182,6 +191,7 @@ def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monk
     assert [call[2].keys[0] for call in in_python] == expected != []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.slow)])
 def test_invariants_hold_under_faults_while_the_coordinator_has_a_backlog(monkeypatch, seeds):
     usual = Coordinator.allowance

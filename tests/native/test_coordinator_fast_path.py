@@ -330,6 +330,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize(("plain", "faults"), [(1, 0), (0.8, 0), (0.8, 0.02), (0.8, 0.2)])
 def test_coordinator_gives_same_results_with_and_without_fast_path(
@@ -603,6 +604,7 @@ def test_stopping_coordinator_refuses_new_requests(clock: Clock, with_fast_path:
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 def test_fast_path_reads_damaged_requests_like_python_or_skips_them(clock: Clock) -> None:
     """Each truncated or corrupted request is either skipped or decoded as Python decodes it."""
@@ -639,6 +641,7 @@ def test_fast_path_reads_damaged_requests_like_python_or_skips_them(clock: Clock
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
     """A truncated or corrupted reply at worst makes the fast path hand over its request."""

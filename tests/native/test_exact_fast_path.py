@@ -199,6 +199,7 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
     return cluster
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("faults", [0, 0.03, 0.2])
 def test_coordinator_answers_exact_reads_alike_in_c_and_python(clock: Clock, faults: float) -> None:  # noqa: F811
     async def scenario() -> None:

@@ -131,6 +131,7 @@ def forgeries(token: bytes) -> list[bytes]:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 4, 6])
 def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: int) -> None:
     """The C code verifies four contexts at a time."""
@@ -246,6 +247,7 @@ def test_owner_with_incomplete_data_does_not_count_towards_the_read_quorum(
     on_both_paths(clock, scenario)
 
 
+@pytest.mark.extended
 def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) -> None:
     keys = [b"key %d" % number for number in range(3)]
 

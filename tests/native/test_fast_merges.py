@@ -114,6 +114,7 @@ def state_of(vector: dict[bytes, int], put_id: bytes = STORED_IDS[0]) -> bytes:
     )
 
 
+@pytest.mark.extended
 def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
     rng, taken, nodes = random.Random(1), Counter[str](), both()
     for _ in range(6000):
@@ -186,6 +187,7 @@ def test_siblings_of_a_large_state_are_logged_as_on_the_slow_path() -> None:
     assert [len(record[1]) for record in nodes[1].log] == [1, 1, 1] and nodes[1].taken == 2
 
 
+@pytest.mark.extended
 def test_hinted_copies_give_same_bytes_with_and_without_fast_path() -> None:
     """A key may get hints for several owners, and changes without a hint in between."""
     keys, partitions = of_one_route(6)
@@ -242,6 +244,7 @@ def test_hints_of_the_fast_path_are_rolled_back(fault: str) -> None:
     assert node.replica.hints.room == earlier.replica.hints.room
 
 
+@pytest.mark.extended
 def test_fast_path_takes_only_canonical_states_and_contexts() -> None:
     rng, node, outcomes = random.Random(3), Served(with_fast_path=True), Counter[bool]()
     for number in range(6000):

@@ -108,6 +108,7 @@ def test_members_without_c_code_use_uvloop(monkeypatch):
         loop.close()
 
 
+@pytest.mark.extended
 def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -428,6 +429,7 @@ def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [1000, 5000])
 def test_callers_that_are_never_all_idle_stay_on_the_fast_path(tmp_path, size):
     """Their gets are batched, so replies are large although no single value is."""
@@ -471,6 +473,7 @@ def exchange_in_pieces(peer, values, pause_s):
     return replies
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["within a tick", "across ticks"])
 def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
     async def scenario():

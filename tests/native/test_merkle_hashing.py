@@ -25,6 +25,7 @@ from tests.native.test_node_fast_path import (
 )
 
 
+@pytest.mark.extended
 @compiled
 def test_compiled_merkle_trees_equal_those_of_python() -> None:
     """The trees cover simple and other states of many sizes, with several keys per bucket."""

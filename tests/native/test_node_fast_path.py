@@ -201,6 +201,7 @@ def history(seed: int, other: Served, held: Served, length: int) -> Iterator[byt
         del contexts[:-5]
 
 
+@pytest.mark.extended
 @compiled
 def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
     taken = requests = logged_first = 0
@@ -298,6 +299,7 @@ def frames_prefix(length: int) -> bytes:
     return b"DR\x01\x00" + max(0, length).to_bytes(4, "big")
 
 
+@pytest.mark.extended
 @compiled
 def test_fast_path_changes_nothing_for_a_damaged_payload_it_rejects() -> None:
     """A corrupted payload is either rejected without effect or handled as on the slow path."""

@@ -106,6 +106,7 @@ def outcome(of: Map, name: str, key: bytes, state: bytes) -> Any:
         return "KeyError", error.args
 
 
+@pytest.mark.extended
 @given(st.lists(st.tuples(st.sampled_from(sorted(CHANGES)), KEYS, STATES | DOTS | st.binary())))
 def test_table_behaves_like_a_dict(changes: list[tuple[str, bytes, bytes]]) -> None:
     table, twin = new_map(), dict[bytes, bytes]()
@@ -123,6 +124,7 @@ def test_table_behaves_like_a_dict(changes: list[tuple[str, bytes, bytes]]) -> N
     assert table == twin
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keys", [10, 1000, 30_000])
 def test_table_behaves_like_a_dict_while_it_grows_and_shrinks(keys: int) -> None:
     rng, table, twin = random.Random(keys), new_map(), dict[bytes, bytes]()
@@ -233,6 +235,7 @@ def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("native", ["0", "1"])
 def test_counted_memory_matches_the_memory_of_the_keys(
     monkeypatch: pytest.MonkeyPatch, native: str
@@ -255,6 +258,7 @@ def test_counted_memory_matches_the_memory_of_the_keys(
     assert (taken < 70 * 20_000) == (native == "1")
 
 
+@pytest.mark.extended
 def test_table_frees_the_memory_of_deleted_keys() -> None:
     def emptied(how: Callable[[Map], Any]) -> Callable[[], Map]:
         def act() -> Map:
@@ -281,6 +285,7 @@ def written_by(runs: int) -> Iterator[tuple[bytes, bytes]]:
         yield b"%d" % run, simple(writer=run.to_bytes(22, "little") + bytes(8))
 
 
+@pytest.mark.extended
 def test_table_holds_more_writer_ids_than_it_can_intern() -> None:
     """States of further writers are stored uncompressed, and unused numbers are reused."""
     most = 1 << 16

@@ -236,6 +236,7 @@ for _ in range(50):
 """
 
 
+@pytest.mark.extended
 def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
     """The start lock stays exclusive although its file is removed while other processes wait."""
     command = [sys.executable, "-c", ONE_AT_A_TIME, str(tmp_path / "inside")]

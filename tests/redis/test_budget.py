@@ -130,6 +130,7 @@ def capped(tmp_path_factory):
             process.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in REFUSED]
 )
@@ -191,6 +192,7 @@ MEDIUM = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MEDIUM)
 def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
     tmp_path, monkeypatch, name
@@ -298,6 +300,7 @@ def test_values_that_wait_to_be_written_count_toward_the_memory_limit(tmp_path, 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_large_replies_fail_while_too_many_are_being_collected(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "CROWDED", [(9000, 2000)])
 

@@ -41,6 +41,7 @@ async def mismatches(redis, is_pipeline: bool) -> list[str]:
 
 
 # Alone, many commands run as shortcuts at the owners. In a pipeline they run on a cell.
+@pytest.mark.extended
 @pytest.mark.parametrize("is_pipeline", [False, True], ids=["one by one", "as a pipeline"])
 def test_replies_are_those_of_redis(tmp_path, is_pipeline):
     async def scenario():
@@ -175,6 +176,7 @@ def test_client_reply_mutes_replies_but_not_commands(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_python_and_redis_clients_share_keys_and_lifetimes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -249,6 +251,7 @@ def test_get_that_fails_on_the_fast_path_keeps_its_place_among_the_replies(tmp_p
     run(scenario())
 
 
+@pytest.mark.extended
 def test_info_and_memory_show_what_redis_cli_asks_for(tmp_path, monkeypatch):
     async def keys(redis, line="INFO"):
         return re.findall(rb"db0:keys=(\d+)", await redis(line))
@@ -271,6 +274,7 @@ def test_info_and_memory_show_what_redis_cli_asks_for(tmp_path, monkeypatch):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_script_that_was_just_loaded_is_found_by_every_coordinator(tmp_path, monkeypatch):
     for module in scripts, script_cache:
         monkeypatch.setattr(module, "SHARED_S", 3)

@@ -22,6 +22,7 @@ async def increment_with_watch(redis):
             return
 
 
+@pytest.mark.extended
 def test_no_increment_is_lost_however_it_is_made(tmp_path):
     ways = [
         lambda redis: redis("INCR n"),
@@ -78,6 +79,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.extended
 def test_watch_aborts_exactly_if_the_key_has_changed(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -152,6 +154,7 @@ def test_client_with_a_fast_clock_affects_only_the_keys_that_it_writes(tmp_path)
     run(scenario())
 
 
+@pytest.mark.extended
 def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:

@@ -81,6 +81,7 @@ def test_scan_ends_and_misses_no_key_if_its_calls_alternate_between_coordinators
     run(scenario())
 
 
+@pytest.mark.extended
 def test_cursors_and_lists_of_keys_take_bounded_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(cursors, "MAX_CURSORS", 5)
 

@@ -86,6 +86,7 @@ def test_a_command_that_is_too_large_fails_its_transaction(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 @in_both_ways
 def test_a_client_that_is_still_sending_gets_the_protocol_error(tmp_path, run):
     cases = [
@@ -116,6 +117,7 @@ def test_a_client_that_is_still_sending_gets_the_protocol_error(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_input_after_a_protocol_error_is_discarded_for_a_limited_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -130,6 +132,7 @@ def test_input_after_a_protocol_error_is_discarded_for_a_limited_time(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_damaged_streams_leave_the_server_usable(tmp_path):
     lines = ["MULTI", "SET k 1 EX 9", "EXEC", "WATCH k", "INCR k", "MGET k l", "SCAN 0", "HELLO 3"]
 
@@ -163,6 +166,7 @@ def test_a_backlog_of_input_is_handled_over_many_turns_of_the_loop(tmp_path, pie
 # ---- many connections
 
 
+@pytest.mark.extended
 def test_thousands_of_idle_connections_take_little_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "AUTH_S", 1.0)
 
@@ -216,6 +220,7 @@ def test_connections_without_a_password_do_not_lock_clients_out(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_a_connection_has_limited_time_for_the_password_also_after_reset(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "AUTH_S", 5.0)
 
@@ -251,6 +256,7 @@ def test_a_client_without_a_password_that_does_not_read_is_closed(tmp_path):
 # ---- slow readers
 
 
+@pytest.mark.extended
 def test_a_slow_reader_gets_every_reply_and_little_is_buffered(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "STUCK_S", 2.0)
     monkeypatch.setattr(connections, "BLOCKED_INPUT_BYTES", KIB)
@@ -294,6 +300,7 @@ def test_a_client_that_sends_and_never_reads_is_closed(tmp_path, monkeypatch):
     run(scenario(), 60)
 
 
+@pytest.mark.extended
 @in_both_ways
 def test_a_large_pipeline_can_be_sent_before_any_reply_is_read(tmp_path, run):
     async def scenario():
@@ -331,6 +338,7 @@ HOARDS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", HOARDS)
 def test_connections_that_together_buffer_too_much_are_closed(tmp_path, monkeypatch, what):
     monkeypatch.setattr(servers, "MAX_BUFFERED_BYTES", 2 * MIB)
@@ -377,6 +385,7 @@ def test_connections_without_a_password_lose_their_buffers_first(tmp_path, monke
 # ---- clients that leave
 
 
+@pytest.mark.extended
 def test_a_half_closed_connection_gets_all_its_replies(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -394,6 +403,7 @@ def test_a_half_closed_connection_gets_all_its_replies(tmp_path):
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 @in_both_ways
 def test_a_client_that_disconnects_at_any_point_leaves_nothing_behind(tmp_path, run):
     lines = ["WATCH k", "MULTI", "INCR k", "EXEC", "KEYS *", "MGET big big big", "INCR k", "GET k"]

@@ -42,6 +42,7 @@ async def fill(client, prefix):
         config = await saver.aput(config, checkpoint, {}, {"c": n})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
 def test_no_command_changes_or_lists_internal_keys(tmp_path, monkeypatch, prefix):
     monkeypatch.setattr(store, "PAGE_KEYS", 2)
@@ -135,6 +136,7 @@ SIMILAR = {
 }
 
 
+@pytest.mark.extended
 def test_keys_that_only_resemble_internal_keys_are_not_protected(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "PAGE_KEYS", 2)
     keys = list(SIMILAR)

@@ -63,6 +63,7 @@ def random_commands(rng):
     return data, expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slice_bytes", [7, parsers.SLICE_BYTES])
 def test_commands_do_not_depend_on_the_chunks(monkeypatch, slice_bytes):
     monkeypatch.setattr(parsers, "SLICE_BYTES", slice_bytes)

@@ -41,6 +41,7 @@ def test_a_second_coordinator_of_the_machine_takes_the_port_over(tmp_path, run, 
     run(scenario())
 
 
+@pytest.mark.extended
 @in_both_ways
 def test_a_coordinator_that_leaves_answers_every_command_that_it_has_run(tmp_path, run):
     async def count(client, key, depth):

@@ -37,6 +37,7 @@ INPUTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", INPUTS)
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["hung", "slow"])
 def test_errors_come_before_the_client_times_out(tmp_path, monkeypatch, what, is_noticed):

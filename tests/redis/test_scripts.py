@@ -57,6 +57,7 @@ ENDLESS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("source", ENDLESS)
 def test_script_over_its_limits_is_stopped_without_effect(evaluate, source):
     cell = Cell(b"k", Limits(), 1000, b"old", 1)
@@ -117,6 +118,7 @@ def test_json_is_the_same_for_short_and_long_values(evaluate, length):
     assert json.loads(reply.decode("latin-1")) == [chr(one) * length for one in text]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("whom", ["worker", "both"])
 def test_script_runs_although_its_process_was_killed_or_paused(evaluate, whom, number):
@@ -146,6 +148,7 @@ def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
     assert "signal 9" in reply and "signal 9" in caplog.text and cell.value == b"old"
 
 
+@pytest.mark.extended
 def test_scripts_stay_with_their_release_when_another_is_installed(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
     monkeypatch.setattr(workers, "installed_code", lambda: "another")
@@ -188,6 +191,7 @@ WITHOUT_ADDRESS_LIMIT = [
 ]
 
 
+@pytest.mark.extended
 def test_script_memory_is_limited_even_without_the_kernels_limit():
     """As on macOS, which does not enforce RLIMIT_AS. The timer is off too."""
     program = """if True:

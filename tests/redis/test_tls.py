@@ -38,6 +38,7 @@ async def call(cluster, action, **options):
     return await asyncio.to_thread(blocking)
 
 
+@pytest.mark.extended
 def test_redis_py_works_with_certificates(tmp_path, tls):
     value = bytes(range(256)) * 2000
 
@@ -56,6 +57,7 @@ def test_redis_py_works_with_certificates(tmp_path, tls):
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_a_client_without_tls_or_without_the_authority_fails_at_once(tmp_path, tls):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -81,6 +83,7 @@ def test_a_tls_client_fails_at_once_on_a_port_without_tls(tmp_path):
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stage", ["silent", "in the handshake", "without a password"])
 def test_unfinished_connections_do_not_lock_clients_out(tmp_path, tls, monkeypatch, stage):
     monkeypatch.setattr(listeners, "MAX_HANDSHAKES", 4)

@@ -175,6 +175,7 @@ def test_blocks_of_a_dataset_may_have_different_schemas(
     assert kind in str(found["x"].type)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("one", "other"),
     [

@@ -42,6 +42,7 @@ def run(role: str, **variables: str) -> list[int]:
     return list(map(int, output.split()))
 
 
+@pytest.mark.extended
 def test_malloc_is_tuned_only_in_servers_and_only_if_not_configured() -> None:
     from_heap, page_faults = run("member")
     assert from_heap and page_faults < 3 * 8_000_000 / resource.getpagesize()

@@ -62,6 +62,7 @@ def test_requests_wait_while_connections_to_nodes_are_full(tmp_path: Path, stric
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("waits", ["in the client", "to be sent again"])
 def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str) -> None:
     """A cancelled put is never sent later, when it could overwrite a newer write or delete."""
@@ -112,6 +113,7 @@ def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path
     run(scenario())
 
 
+@pytest.mark.extended
 def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

@@ -64,6 +64,7 @@ def owned(cluster: Loopback) -> dict[str, int]:
     return {name: len(server.node.replica.owned) for name, server in cluster.nodes.items()}
 
 
+@pytest.mark.extended
 def test_a_node_joins_under_load_and_gets_its_share(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=5, settings=SETTINGS) as cluster:
@@ -154,6 +155,7 @@ def test_new_owners_reach_all_members_without_gossip_digests(
     run(main())
 
 
+@pytest.mark.extended
 def test_a_dead_node_is_replaced_under_load(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=5, settings=SETTINGS) as cluster:
@@ -353,6 +355,7 @@ def test_transfer_commit_is_refused_if_it_was_not_persisted(
     run(main())
 
 
+@pytest.mark.extended
 def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=4, settings=SETTINGS) as cluster:

@@ -44,6 +44,7 @@ async def coordinating_client(cluster):
     return AsyncClient(session)
 
 
+@pytest.mark.extended
 def test_members_with_different_settings_serve_and_clients_learn_the_change(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=2)) as cluster:
@@ -76,6 +77,7 @@ def test_members_with_different_settings_serve_and_clients_learn_the_change(tmp_
     run(scenario())
 
 
+@pytest.mark.extended
 def test_values_above_a_lowered_limit_are_read_rebuilt_and_deleted(tmp_path):
     async def scenario():
         settings = Settings(partitions=2, durability="memory", limits=Limits(value_bytes=9000))

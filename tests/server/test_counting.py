@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.process import runtime
@@ -63,6 +65,7 @@ def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_speculative_mint_for_a_slow_node_is_counted(tmp_path: Path) -> None:
     async def scenario() -> None:
         patient = Settings(times=Times(suspect_s=3.0))  # so the node is slow but not suspected

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import OperationTimeoutError, OverloadedError, UnavailableError
 from tests.server.test_changing import SETTINGS, balanced, join
@@ -60,6 +62,7 @@ async def more(done: Counter[str]) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.extended
 def test_each_addition_counts_once_while_members_are_lost(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -80,6 +83,7 @@ def test_each_addition_counts_once_while_members_are_lost(tmp_path: Path) -> Non
     run(scenario())
 
 
+@pytest.mark.extended
 def test_each_increment_counts_once_while_keys_are_transferred(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:

@@ -104,6 +104,7 @@ def put_until_an_assertion_fails(folder: Path) -> None:
         hosted.server.node.replica.dots.on_minted = break_invariant  # called after the change
 
 
+@pytest.mark.extended
 def test_half_applied_write_is_not_acknowledged_and_is_gone_after_the_restart(
     tmp_path: Path,
 ) -> None:

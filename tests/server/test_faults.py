@@ -197,6 +197,7 @@ def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Path) -> None:
     """Another owner mints in place of a hung node without waiting for the failure detector.
 
@@ -248,6 +249,7 @@ def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path) -> None:
     """Once one request has detected the hung coordinator, later requests avoid it."""
 
@@ -275,6 +277,7 @@ def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path)
     run(scenario())
 
 
+@pytest.mark.extended
 def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path) -> None:
 
     async def scenario() -> None:
@@ -375,6 +378,7 @@ def test_put_that_reaches_nodes_after_its_timeout_is_not_applied(tmp_path: Path)
     run(scenario())
 
 
+@pytest.mark.extended
 def test_cluster_keeps_all_data_after_orderly_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -398,6 +402,7 @@ def test_cluster_keeps_all_data_after_orderly_restart(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_acknowledged_writes_survive_if_all_members_are_killed(tmp_path: Path) -> None:
 
     async def scenario() -> None:

@@ -40,6 +40,7 @@ def frequent_view_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "REFRESH_S", 0.5)
 
 
+@pytest.mark.extended
 def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

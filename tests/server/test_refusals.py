@@ -247,6 +247,7 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [0.01, 0.1, 0.2, 0.3, 0.5])
 def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float) -> None:
     """Two nodes hang, so requests pile up until the coordinator reaches its in-flight limit.
@@ -287,6 +288,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
     run(scenario())
 
 
+@pytest.mark.extended
 def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -> None:
 
     limits = {"frame_bytes": 6 << 20, "batch_bytes": 5 << 20, "sibling_bytes": 3 << 20}
@@ -307,6 +309,7 @@ def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -
     run(scenario())
 
 
+@pytest.mark.extended
 def test_client_that_meets_busy_members_tries_again(tmp_path: Path) -> None:
     """A member at its connection limit refuses the client, which is not an authentication error."""
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 from dynamo_ray.storage.codec import warm_up
@@ -17,5 +19,6 @@ assert "pandas" not in late, late
 """
 
 
+@pytest.mark.extended
 def test_first_arrow_batch_after_warm_up_does_not_import_pandas() -> None:
     subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=50)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.scan import ranging
@@ -13,6 +15,8 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.storage import identity
+
+pytestmark = pytest.mark.extended
 
 MS = 1000
 RETENTION_S = 2

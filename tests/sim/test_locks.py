@@ -107,6 +107,7 @@ def outcomes_of(seed):
         return contest.outcomes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 30), marks=pytest.mark.slow)])
 def test_lock_holders_exclude_each_other_and_fencing_tokens_increase(seeds):
     outcomes = sum(map(outcomes_of, seeds), Counter())

@@ -88,10 +88,12 @@ def test_nothing_grows_or_drifts_in_a_week():
     assert problems_of(live_through(WEEK)) == []
 
 
+@pytest.mark.extended
 def test_nothing_grows_or_drifts_in_six_short_days():
     assert problems_of(live_through(SHORT_WEEK)) == []
 
 
+@pytest.mark.extended
 def test_leak_unreaped_keys_and_drifting_estimate_are_reported(monkeypatch):
     on_tick = CoordinatorServer.on_tick
 

@@ -15,6 +15,8 @@ from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 
+pytestmark = pytest.mark.extended
+
 MS = 1000
 
 

@@ -30,6 +30,8 @@ from dynamo_ray.sim.runs import WORKLOADS
 from dynamo_ray.sim.soak import soak
 from dynamo_ray.sim.workloads.clients import Worker
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(0)
 def test_every_seed_keeps_every_rule(seeds: range) -> None:

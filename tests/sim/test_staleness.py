@@ -127,6 +127,7 @@ def missed(observations: list[Observation], w: int, r: int) -> tuple[float, list
     return sum(one.is_missed(r) for one in after) / len(after), [one.age(w) for one in after]
 
 
+@pytest.mark.extended
 def test_predicted_staleness_matches_the_observed_staleness() -> None:
     """A prediction from half of the probes matches the stale reads seen by the other half."""
     probing, first, second = Probing(1, "copies"), Probes(), Probes()
@@ -142,6 +143,7 @@ def test_predicted_staleness_matches_the_observed_staleness() -> None:
         assert missed(second.observations, *pair)[0] == share_above(found[pair], 0.0) == 0.0
 
 
+@pytest.mark.extended
 def test_late_acknowledgements_do_not_count_as_staleness() -> None:
     """Slow acknowledgements lengthen round trips as slow copies do, but cause no stale reads."""
     probing, probes = Probing(1, "answers"), Probes()

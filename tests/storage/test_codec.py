@@ -86,6 +86,7 @@ def test_encoded_single_record_equals_that_of_pyarrow(
     assert encode_columns(Columns([partition], [key], [state], ())) == arrow
 
 
+@pytest.mark.extended
 @given(RECORDS)
 def test_empty_hints_column_may_be_omitted_when_encoding(records: list[Record]) -> None:
     bare = [record._replace(hints=b"") for record in records]
@@ -94,6 +95,7 @@ def test_empty_hints_column_may_be_omitted_when_encoding(records: list[Record]) 
     assert encode_columns(slice_rows(columns, 0, len(bare))) == encode_with_pyarrow(bare)
 
 
+@pytest.mark.extended
 @given(RECORDS)
 def test_decoded_batch_equals_the_encoded_records(records: list[Record]) -> None:
     message = encode(records)
@@ -103,6 +105,7 @@ def test_decoded_batch_equals_the_encoded_records(records: list[Record]) -> None
     assert list(columns.keys) == [record.key for record in records]
 
 
+@pytest.mark.extended
 @given(RECORDS)
 def test_both_column_layout_functions_give_the_same_bytes(records: list[Record]) -> None:
     for values in columns_of(records)[1:3]:

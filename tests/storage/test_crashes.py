@@ -132,6 +132,7 @@ def tried() -> set[Hashable]:
     return set()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", BYTES_LEFT)
 @pytest.mark.parametrize("names", NAMES_LEFT)
 def test_power_loss_at_any_disk_change_loses_no_fsynced_record(

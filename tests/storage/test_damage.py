@@ -99,6 +99,7 @@ def test_sample_directory_contains_every_kind_of_file() -> None:
     assert examine(DISK, opening()).damages == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", [path for path in FILES if path != "IDENTITY"])
 def test_truncated_or_flipped_file_is_never_silently_wrong(path: str) -> None:
     # A shorter log is enough to test partition files, and is faster.
@@ -132,6 +133,7 @@ def test_damaged_partition_file_makes_only_its_partition_doubted() -> None:
                 assert found.doubted == found.quarantined == {partition}
 
 
+@pytest.mark.extended
 def test_truncated_open_log_yields_a_state_it_had_before() -> None:
     # Only a closed log records its length. In an open log, truncation looks like a write torn by a
     # crash, so recovery can only be expected to return some earlier state.

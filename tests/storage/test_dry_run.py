@@ -46,6 +46,7 @@ def apply_step(disk: Any, step: tuple[Any, ...]) -> None:
         getattr(disk, verb)(path, *rest)
 
 
+@pytest.mark.extended
 @given(STEPS)
 def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[Any, ...]]) -> None:
     underlying, twin = base(), base()

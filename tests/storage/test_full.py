@@ -144,6 +144,7 @@ def runs(durability: str, room: int, how: str) -> Iterator[tuple[tuple[int, int]
             yield (full_at, soon), scenario
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["", "jams", "briefly"])
 @pytest.mark.parametrize("room", [0, 200])
 def test_kill_on_a_full_disk_loses_no_record_the_log_accepted(room: int, how: str) -> None:
@@ -155,6 +156,7 @@ def test_kill_on_a_full_disk_loses_no_record_the_log_accepted(room: int, how: st
         assert store.granted in (scenario.granted, scenario.begun), when
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("room", [0, 200])
 def test_power_loss_on_a_full_disk_loses_no_fsynced_record(room: int) -> None:
     for when, scenario in runs("synced", room, ""):

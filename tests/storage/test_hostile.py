@@ -380,6 +380,7 @@ def test_invalid_arrow_file_quarantines_only_its_partition(memory: MemoryDisk, w
     assert [one.path for one in found.damages] == [file_path(1, 0)]
 
 
+@pytest.mark.extended
 def test_forged_arrow_lengths_cause_no_large_allocation() -> None:
     content = as_file(rows_as_arrow())
     with assert_memory_below():

@@ -130,6 +130,7 @@ def test_start_fsyncs_records_that_an_earlier_run_left_unsynced() -> None:
 # ---- the disk is full
 
 
+@pytest.mark.extended
 def test_partial_append_on_a_full_disk_is_truncated() -> None:
     whole = MemoryDisk()
     store = started(whole)

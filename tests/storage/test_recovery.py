@@ -92,6 +92,7 @@ TRUTH = replayed(one for group in GROUPS for one in group)
 # ---- a process kill at every byte of the log
 
 
+@pytest.mark.extended
 def test_start_finds_exactly_the_whole_frames_of_a_torn_log() -> None:
     disk = written()
     content = disk.read(FIRST)
@@ -188,6 +189,7 @@ def test_log_at_durability_written_is_doubted_after_a_power_loss() -> None:
 # ---- damage
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["bit", "byte"])
 def test_changed_log_byte_is_always_detected(how: str) -> None:
     """Flip one bit, or all bits, of each byte of the log in turn."""
@@ -218,6 +220,7 @@ def test_changed_log_byte_is_always_detected(how: str) -> None:
         assert after.doubted >= found.doubted, "a restart must not clear the doubt"
 
 
+@pytest.mark.extended
 def test_changed_byte_in_an_older_segment_is_always_detected() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=SEGMENT_BYTES + 1)
@@ -461,6 +464,7 @@ def test_scan_of_a_log_segment_accounts_for_every_byte() -> None:
 # ---- the fast paths give the same results
 
 
+@pytest.mark.extended
 @given(
     st.lists(
         st.builds(
@@ -504,6 +508,7 @@ def test_fast_snapshot_load_equals_record_by_record_replay(
     assert fast == columns == records_one_by_one
 
 
+@pytest.mark.extended
 @given(
     st.lists(
         st.lists(

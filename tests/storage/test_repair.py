@@ -133,6 +133,7 @@ def test_sample_directory_has_segments_needed_only_for_put_ids() -> None:
     assert len(replaced) == 5 and found.hints == {HINTED.key: HINTED.hints}
 
 
+@pytest.mark.extended
 def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
     for path, at, disk in damaged():
         before, ids = recover_copy(disk)
@@ -160,6 +161,7 @@ def test_truncated_closed_log_stays_doubted_after_the_repair() -> None:
     assert looked_at(cut).doubted == frozenset(range(PARTITION_COUNT))
 
 
+@pytest.mark.extended
 def test_interrupted_repair_can_be_repeated() -> None:
     broken = flip_bit(SEGMENTS[0], 300, flip_bit(SEGMENTS[2], 200, flip_bit(file_path(1, 0), 700)))
     due = looked_at(DryRunDisk(broken))

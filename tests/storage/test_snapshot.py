@@ -140,6 +140,7 @@ def test_a_large_partition_is_written_in_bounded_batches(monkeypatch: pytest.Mon
     assert read_arrow(content) == Columns(*map(list, columns_of(records)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("names", NAMES_LEFT)
 def test_log_is_deleted_only_after_its_snapshot_is_durable(names: str) -> None:
     for stop in range(1, 40):
@@ -277,6 +278,7 @@ def test_unfinished_snapshot_is_kept_if_the_directory_is_damaged() -> None:
 # ---- damage
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mask", [0x01, 0xFF])
 def test_changed_byte_of_a_partition_file_quarantines_its_partition(mask: int) -> None:
     disk = with_snapshot()
@@ -296,6 +298,7 @@ def test_changed_byte_of_a_partition_file_quarantines_its_partition(mask: int) -
     assert quarantined_file == bytes(changed), "the damaged file must be kept in the quarantine"
 
 
+@pytest.mark.extended
 def test_manifest_with_any_changed_byte_is_not_used() -> None:
     disk = with_snapshot()
     path = f"{directory(1)}/{MANIFEST}"

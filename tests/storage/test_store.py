@@ -109,6 +109,7 @@ def test_unused_store_is_complete_after_it_was_closed(disk: Disk) -> None:
     assert looked_at(disk).complete
 
 
+@pytest.mark.extended
 @given(
     st.lists(
         st.lists(
@@ -470,6 +471,7 @@ while True:
 """
 
 
+@pytest.mark.extended
 def test_killed_process_loses_no_record_that_it_reported(tmp_path: Path) -> None:
     root = Path(__file__).resolve().parents[2]
     child = subprocess.Popen(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 ECHO = 7
@@ -83,6 +85,7 @@ def test_error_in_scheduled_work_does_not_affect_other_work(
         net.faults.clear()
 
 
+@pytest.mark.extended
 def test_closed_event_loop_is_garbage_collected() -> None:
     import gc
     import weakref

@@ -61,6 +61,7 @@ def test_bytes_stay_bytes_and_text_stays_text() -> None:
     ]
 
 
+@pytest.mark.extended
 @given(st.lists(messages, max_size=6), st.lists(st.integers(0, 10**6), max_size=12))
 def test_any_split_of_the_stream_gives_the_same_messages(
     sent: list[list[object]], cuts: list[int]
@@ -239,6 +240,7 @@ def test_large_frame_in_small_chunks_is_read_in_linear_time() -> None:
     assert len(received) == 1 and len(received[0][2]) == 16 << 20
 
 
+@pytest.mark.extended
 def test_many_small_frames_in_one_chunk_are_read_in_linear_time() -> None:
     """Read 200,000 frames (3.4 MB). Copying the remainder after each frame would move 340 GB."""
     stream = pack([1, 1, 1]) * 200_000

@@ -20,6 +20,8 @@ from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.system.upgrade.releases import COMMAND, sources
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).resolve().parents[3]
 # A second safeguard: with this file in HOME, Ray's API server would ask no metadata server.
 BOOTSTRAP = "ray_bootstrap_config.yaml"

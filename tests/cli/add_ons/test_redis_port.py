@@ -38,6 +38,7 @@ def handle(monkeypatch: pytest.MonkeyPatch) -> Settable:
     return one
 
 
+@pytest.mark.extended
 def test_commands_show_the_port_and_only_url_option_prints_the_token(
     dr: Command, fragile: Threaded
 ) -> None:

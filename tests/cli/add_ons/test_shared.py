@@ -152,6 +152,7 @@ def test_plain_value_beside_a_shared_one_is_a_conflict_of_two(dr, client, key):
     assert dr("get", key).out == b"settled"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bad", UNREADABLE)
 def test_unreadable_value_is_passed_through_by_get_and_dump(dr, client, key, bad, tmp_path):
     uncompacted_set(client, key + "a")
@@ -184,6 +185,7 @@ def test_unreadable_value_is_passed_through_by_get_and_dump(dr, client, key, bad
 # ---- put and delete
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name, kind", [("cart", "set"), ("user", "dict"), ("flag", "flag")])
 def test_plain_put_and_delete_change_nothing_and_say_what_to_do(dr, client, key, name, kind):
     fill(client, key)
@@ -250,6 +252,7 @@ def test_load_and_delete_with_prefix_replace_shared_values(dr, client, key):
 # ---- dumps and backups
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet", "-"])
 def test_dump_has_one_row_per_shared_value_and_loads_anywhere(
     dr, client, key, other, tmp_path, name
@@ -293,6 +296,7 @@ def test_dump_of_a_set_that_outgrew_the_value_limit_can_be_loaded(dr, tmp_path, 
             assert client.shared_set("copy/big").read() == items
 
 
+@pytest.mark.extended
 def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
@@ -320,6 +324,7 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     assert not client.shared_flag(key + "flag").is_set()
 
 
+@pytest.mark.extended
 def test_restore_merges_with_a_set_that_another_cluster_has_under_the_same_key(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):

@@ -24,6 +24,8 @@ from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
 from tests.server.node.test_capacity import little_memory
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS = 16  # of the shared cluster; a dump or backup reads each one
 
 

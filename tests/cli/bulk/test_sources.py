@@ -730,6 +730,7 @@ def reader_of(lines: list[str], dialect: Dialect) -> RowReader:
     return RowReader(iter(lines), text, dialect)
 
 
+@pytest.mark.extended
 @given(
     st.lists(st.text('\\", ;\n', max_size=6), min_size=1, max_size=5),
     st.sampled_from([Dialect(","), Dialect(";"), Dialect(" "), Dialect(",", is_spaced=True)]),

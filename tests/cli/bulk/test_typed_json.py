@@ -45,6 +45,7 @@ def test_dynamodb_items_become_plain(tmp_path: Path, export: Any, indent: int | 
     assert from_text(tmp_path, text, "pk", "b").values == {"user#1": b"\xff"}
 
 
+@pytest.mark.extended
 def test_dynamodb_scan_is_read_item_by_item_and_truncation_is_reported(tmp_path: Path) -> None:
     items = [{"pk": {"N": str(i)}, "v": {"S": "x" * 100_000}} for i in range(80)]
     first = json.dumps({"Items": items, "Count": 80, "LastEvaluatedKey": {"pk": {"N": "79"}}})

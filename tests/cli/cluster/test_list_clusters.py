@@ -28,6 +28,7 @@ def test_clusters_command_succeeds_when_there_are_none(dr: Command) -> None:
     assert dr("clusters", "--json").json == {"schema": "dynamo_ray.clusters/1", "clusters": []}
 
 
+@pytest.mark.extended
 def test_running_silent_and_stopped_clusters_are_listed(
     dr: Command, carts: Threaded, at_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +94,7 @@ def test_start_lock_without_valid_cluster_name_is_not_listed(
         ]
 
 
+@pytest.mark.extended
 def test_clusters_command_imports_no_slow_modules(
     dr_in_a_process: Command, carts: Threaded, at_home: Path
 ) -> None:

@@ -183,6 +183,7 @@ def test_demo_with_missing_tree_exits_2(dr: Command, tmp_path: Path) -> None:
     assert dr("demo", "--tree", str(tmp_path / "nowhere")).code == 2
 
 
+@pytest.mark.extended
 def test_demo_removes_an_item_while_an_owner_that_holds_it_is_away(tmp_path: Path) -> None:
     story = DemoScript([], "", TREE, 1, Narrator(0.0))
 

@@ -10,6 +10,7 @@ from dynamo_ray.sim import soak as soaking
 from tests.cli.conftest import Command
 
 
+@pytest.mark.extended
 def test_simulation_of_same_seed_has_same_digest(dr_in_a_process: Command) -> None:
     first = dr_in_a_process("sim", "run", "--seed", "3", "--json")
     second = dr_in_a_process("sim", "run", "--seed", "3")
@@ -17,6 +18,7 @@ def test_simulation_of_same_seed_has_same_digest(dr_in_a_process: Command) -> No
     assert first.json["ok"] and first.json["digest"] in second.out.decode()
 
 
+@pytest.mark.extended
 def test_soak_reports_number_of_seeds(dr_in_a_process: Command) -> None:
     done = dr_in_a_process("sim", "soak", "--seeds", "2", "--first", "40", "--jobs", "2", "--json")
     assert done.code == 0

@@ -16,6 +16,8 @@ from tests.cli.conftest import Command, Ran, soon
 from tests.server.node.test_exact_lifetimes import set_without_margin
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS = 16  # of the shared cluster; a dump or backup reads each one
 
 

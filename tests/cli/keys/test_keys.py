@@ -57,6 +57,7 @@ def test_delete_reports_key_that_held_nothing(dr: Command) -> None:
     assert dr("delete", "there").err == "'there' held nothing\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", ["-5", "-5.25", "-.5"])
 def test_negative_number_is_not_parsed_as_option(dr: Command, number: str) -> None:
     assert dr("put", "below", number).code == 0

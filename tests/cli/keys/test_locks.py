@@ -16,6 +16,8 @@ import pytest
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 Begin = Callable[..., subprocess.Popen[str]]
 
 

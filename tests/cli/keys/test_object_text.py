@@ -14,6 +14,7 @@ from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
 
 
+@pytest.mark.extended
 def test_only_a_terminal_gets_the_decoded_value(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,6 +93,7 @@ def test_prefix_with_wildcard_is_explained_as_literal(
     assert "begin with 'pat*'; a prefix is not a pattern: leave out the *" in dr(*arguments).err
 
 
+@pytest.mark.extended
 def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:
     fill(dr, "old")
     dr("put", "older", "v")
@@ -111,6 +112,7 @@ def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:
     assert "deleted 1 key that begins with 'olde'" in dr("delete", "--prefix", "olde", "--yes").err
 
 
+@pytest.mark.extended
 def test_exact_option_limits_listing_and_deletion_to_exact_keys(dr: Command) -> None:
     fill(dr, "space", "--exact")
     dr("put", "space:other", "v")
@@ -121,6 +123,7 @@ def test_exact_option_limits_listing_and_deletion_to_exact_keys(dr: Command) -> 
     assert dr("keys", "space:").out == b"space:other\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [(), ("--exact",)])
 def test_dump_with_prefix_contains_only_matching_keys(
     dr: Command, options: tuple[str, ...]
@@ -144,6 +147,7 @@ def test_exact_dump_with_prefix_avoids_full_scan(
     assert len(dr("dump", "-", "--prefix", "nobody:", "--exact").lines) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [

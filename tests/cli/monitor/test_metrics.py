@@ -110,6 +110,7 @@ def _serving() -> Iterator[tuple[subprocess.Popen[str], str]]:
                 break
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sign", [signal.SIGTERM, signal.SIGINT])
 def test_metrics_server_waits_for_cluster_to_start(
     tmp_path: Path, at_home: Path, sign: signal.Signals

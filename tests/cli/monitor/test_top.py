@@ -47,6 +47,7 @@ def lines_of(history: History, width: int, height: float, ascii_only: bool = Fal
     return [line.plain for line in shown]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [3, 30])
 @pytest.mark.parametrize("width, height", [(60, 20), (80, 24), (120, 40), (250, 60)])
 def test_top_fits_terminal_and_reports_down_node(nodes: int, width: int, height: int) -> None:
@@ -105,6 +106,7 @@ def test_top_uses_ascii_in_terminal_without_unicode() -> None:
     assert shown.isascii() and "XXXX" in shown
 
 
+@pytest.mark.extended
 def test_top_in_pipe_prints_once(dr: Command, carts: Threaded) -> None:
     done = dr("top")
     assert done.code == 0 and b"\x1b" not in done.out
@@ -156,6 +158,7 @@ def terminal(carts: Threaded) -> Iterator[Terminal]:
         os.close(opened.screen)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", [b"q", signal.SIGINT, signal.SIGTERM])
 def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) -> None:
     terminal.until(b"All is well")
@@ -169,6 +172,7 @@ def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) 
     assert termios.tcgetattr(terminal.screen) == terminal.before
 
 
+@pytest.mark.extended
 def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
     terminal.until(b"All is well")
     terminal.process.send_signal(signal.SIGTSTP)
@@ -182,6 +186,7 @@ def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
     assert terminal.process.wait(60) == 0
 
 
+@pytest.mark.extended
 def test_top_redraws_after_terminal_resize(terminal: Terminal) -> None:
     terminal.until(b"All is well")
     terminal.resize(130, 30)

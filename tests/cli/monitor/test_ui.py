@@ -22,6 +22,8 @@ from cli.monitor.metrics import PORT as METRICS_PORT
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 LOOPBACK = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 

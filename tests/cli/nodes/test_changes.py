@@ -79,6 +79,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     return cluster
 
 
+@pytest.mark.extended
 def test_node_add_warns_that_replication_factor_is_one(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:
@@ -143,6 +144,7 @@ def test_ring_commit_prints_json(dr: Command, carts: Threaded, fake: FakeCluster
     assert fake.calls == [("commit", False)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("words", CHANGES, ids=" ".join)
 def test_a_dry_run_shows_the_moves_and_does_nothing(
     dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...]
@@ -184,6 +186,7 @@ def test_invalid_node_change_exits_2(
     assert fake.calls == []
 
 
+@pytest.mark.extended
 def test_change_leaving_fewer_nodes_than_replicas_exits_2(
     dr: Command, tmp_path: Path, fake: FakeCluster
 ) -> None:
@@ -197,6 +200,7 @@ def test_change_leaving_fewer_nodes_than_replicas_exits_2(
     assert fake.calls == []
 
 
+@pytest.mark.extended
 def test_change_with_too_few_live_replicas_exits_8_unless_forced(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -210,6 +214,7 @@ def test_change_with_too_few_live_replicas_exits_8_unless_forced(
         fake.calls.clear()
 
 
+@pytest.mark.extended
 def test_ring_commit_with_too_few_live_replicas_needs_force(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -231,6 +236,7 @@ def test_ring_commit_with_too_few_live_replicas_needs_force(
     assert fake.calls == [("commit", True)]
 
 
+@pytest.mark.extended
 def test_drain_and_remove_of_down_node_exit_4(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -267,6 +273,7 @@ def test_ring_transfers_exits_0_when_nothing_moves(dr: Command, carts: Threaded)
     assert dr("ring", "transfers").out == b"no copy of a partition is moving\n"
 
 
+@pytest.mark.extended
 def test_ring_transfers_exits_9_while_replicas_are_moving(dr: Command, fragile: Threaded) -> None:
     """A transfer to a down node stays pending, so `ring transfers` exits with 9."""
     cluster = fragile.cluster
@@ -304,6 +311,7 @@ def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.Monkey
     assert [line.split()[1] for line in lines] == ["0%", "75%"]
 
 
+@pytest.mark.extended
 def test_only_a_node_without_weight_is_called_drained(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:

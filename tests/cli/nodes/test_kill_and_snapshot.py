@@ -23,6 +23,7 @@ def killed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return pids
 
 
+@pytest.mark.extended
 def test_node_kill_refuses_process_that_is_not_a_node(
     dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

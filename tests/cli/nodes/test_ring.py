@@ -8,6 +8,7 @@ from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
 
 
+@pytest.mark.extended
 def test_ring_plan_gives_new_node_its_share(dr: Command, carts: Threaded) -> None:
     before = dr("ring", "--json").json["epoch"]
     shown = dr("ring", "plan", "--add", "n6:b", "--json").json

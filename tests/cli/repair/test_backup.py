@@ -20,6 +20,8 @@ from dynamo_ray.profiles.files import load_profile
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS = 16  # of the shared cluster; a dump or backup reads each one
 
 

@@ -172,6 +172,7 @@ def _opened(node: Path) -> Store:
     return store
 
 
+@pytest.mark.extended
 def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: Path) -> None:
     damaged = partition_file(cluster / "n1")
     flip(damaged)
@@ -253,6 +254,7 @@ def _votes(voter: Path) -> tuple[set[bytes], frozenset[int]]:
     return {key for of in recovered.maps for key in of if key != META_KEY}, recovered.doubted
 
 
+@pytest.mark.extended
 def test_damaged_register_is_found_and_marked_doubted_after_repair(
     dr: Command, voter: Path
 ) -> None:
@@ -341,6 +343,7 @@ def test_verify_finds_missing_and_misplaced_node_directories(
     assert dr("data", "repair", str(cluster), "--yes").code == 8
 
 
+@pytest.mark.extended
 def test_data_commands_exit_2_without_data_directory(dr: Command, tmp_path: Path) -> None:
     assert dr("data", "inspect", str(tmp_path / "nothing")).code == 2
     (tmp_path / "empty").mkdir()
@@ -362,6 +365,7 @@ def test_verify_lists_unknown_files_without_failing(dr: Command, cluster: Path) 
     assert done.code == 0 and done.json["nodes"][0]["strangers"] == ["link", "notes.txt"]
 
 
+@pytest.mark.extended
 def test_data_verify_does_not_import_ray(dr_in_a_process: Command, cluster: Path) -> None:
     code = (
         "import sys; sys.path.insert(0, {root!r})\n"

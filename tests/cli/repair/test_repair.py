@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
+
+pytestmark = pytest.mark.extended
 
 
 def lose(cluster: Threaded, name: str) -> int:

@@ -123,6 +123,7 @@ def test_read_repair_reaches_the_third_replica_after_the_call_has_returned(setup
     assert setup.server.coordinator.repaired == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["hang", "kill_node"])
 def test_operations_continue_if_an_owner_fails(setup, fault):
     first = setup.owners(b"key")[0]
@@ -149,6 +150,7 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
     assert {setup.client.get("b").value for _ in range(50)} == {b"b"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("threads", [1, 3])
 def test_results_are_right_while_the_loop_interrupts_caller_threads(setup, threads, monkeypatch):
     """Another thread wakes the loop at random moments, about once per operation."""

@@ -70,6 +70,7 @@ def test_repeated_updates_do_not_shift_expiry(
     assert found.value == b"40" and abs(found.expiry_ms - ends_ms) < 10_000
 
 
+@pytest.mark.extended
 def test_slow_concurrent_updates_of_one_key_all_succeed(
     client: dynamo_ray.Client,
 ) -> None:
@@ -85,6 +86,7 @@ def test_slow_concurrent_updates_of_one_key_all_succeed(
     assert found.value == b"32" and len(found.siblings) == 1
 
 
+@pytest.mark.extended
 def test_sixteen_threads_share_a_client(client: dynamo_ray.Client) -> None:
     name, hot = fresh(), fresh("hot")
 
@@ -134,6 +136,7 @@ def test_blocking_call_in_client_thread_is_refused(client: dynamo_ray.Client) ->
     assert "call from another thread" in str(ended[0])
 
 
+@pytest.mark.extended
 def test_client_works_in_forked_child_and_parent(client: dynamo_ray.Client) -> None:
     key = fresh()
     client.put(key, b"parent")
@@ -229,6 +232,7 @@ def test_a_hanging_call_ends_when_its_client_is_closed(client: dynamo_ray.Client
         client._run(never)
 
 
+@pytest.mark.extended
 def test_client_thread_ends_with_last_copy_of_client(cluster: Threaded) -> None:
     gc.collect()
     before = loops()
@@ -260,6 +264,7 @@ assert "ray" not in sys.modules and "pyarrow" not in sys.modules
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["", "client.close()", "del client"])
 def test_program_using_client_exits_without_warnings(cluster: Threaded, end: str) -> None:
     """A program exits cleanly even if its client is open, and never imports Ray or Arrow."""
@@ -508,6 +513,7 @@ del client
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", LATE_PROGRAMS.values(), ids=LATE_PROGRAMS)
 def test_client_use_at_interpreter_exit_prints_no_traceback(cluster: Threaded, end: str) -> None:
     """A put that is made during interpreter shutdown is also applied."""

@@ -222,6 +222,7 @@ def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call
     assert isinstance(error, UnavailableError)
 
 
+@pytest.mark.extended
 def test_late_reply_is_accepted_and_missing_reply_times_out(setup):
     setup.coordinator.answer = lambda message: None
     threading.Timer(3 * HEDGE_S, setup.reply).start()
@@ -363,6 +364,7 @@ def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
     assert setup.client.put("parent", b"").context and setup.coordinator.connection is parents
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
 def test_callers_get_their_own_replies_while_the_loop_takes_the_connection_back(

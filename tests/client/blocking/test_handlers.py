@@ -62,6 +62,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
         yield threaded
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("call", USES.values(), ids=USES)
 @pytest.mark.parametrize("handler", ["client.put('by a handler', b'x')", USES["close"]])
 def test_a_signal_handler_may_use_a_client_during_any_call(

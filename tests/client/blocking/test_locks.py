@@ -40,6 +40,7 @@ def test_threads_take_the_lock_one_after_another(client):
     assert exact.get("count").value == b"20" and tokens == sorted(set(tokens))
 
 
+@pytest.mark.extended
 def test_lock_is_renewed_in_the_background_and_its_loss_is_reported(client):
     exact = client.exact
     with pytest.raises(LockLostError), exact.lock("lost", ttl_s=3) as lock:
@@ -114,6 +115,7 @@ with client.exact.lock("fork") as lock:
 """
 
 
+@pytest.mark.extended
 def test_forked_child_leaves_the_lock_alone_and_an_exit_handler_can_lock(client, address):
     words = [sys.executable, "-Wignore::DeprecationWarning", "-c", PROGRAM.format(address=address)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=100)

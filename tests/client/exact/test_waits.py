@@ -141,6 +141,7 @@ def test_invalid_arguments_are_refused(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
     async def scenario():
         few = Settings(partitions=2, limits=Limits(in_flight=16))
@@ -165,6 +166,7 @@ def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_watches_of_a_client_that_vanished_are_dropped(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, _, _):
@@ -219,6 +221,7 @@ async def all_slots_move(cluster):
     await balanced(cluster)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "fault",
     [
@@ -332,6 +335,7 @@ def test_time_out_without_a_majority_says_that_the_key_is_unavailable(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lacks", ["node level", "coordinator level", "memory"])
 def test_wait_polls_slowly_if_the_cluster_cannot_watch(tmp_path, monkeypatch, lacks):
     if lacks == "memory":

@@ -109,6 +109,7 @@ def test_operations_are_not_traced_without_provider() -> None:
     as_spans(None)  # type: ignore[arg-type]  # ignored without a provider
 
 
+@pytest.mark.extended
 def test_opentelemetry_is_not_imported_by_package() -> None:
     code = "import sys, dynamo_ray; dynamo_ray.connect; from dynamo_ray.client import spans;"
     code += "print([name for name in sys.modules if name.startswith('opentelemetry')])"

@@ -239,6 +239,7 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.extended
 def test_permanently_slow_event_loop_still_refuses_operation() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1)

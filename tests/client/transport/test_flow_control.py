@@ -232,6 +232,7 @@ def test_write_with_unknown_outcome_is_not_retried() -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [None, 0.1])
 def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | None) -> None:
     """Sent keys time out, and keys that are still queued then are refused without being sent."""

@@ -66,6 +66,7 @@ async def together(calls):
     return await asyncio.gather(*calls, return_exceptions=True)
 
 
+@pytest.mark.extended
 def test_client_has_four_connections_except_while_it_is_busy(monkeypatch):
     monkeypatch.setattr(locality, "KEEP_S", 0.5)
     few = {("coordinator", "z0"): 2, ("coordinator", "z1"): 1, ("coordinator", "z2"): 1}
@@ -79,6 +80,7 @@ def test_client_has_four_connections_except_while_it_is_busy(monkeypatch):
         assert call(cluster, lambda client: client.get(cluster.keys[0]))[0].found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [None, 0.5], ids=["fast path", "slow path"])
 def test_busy_client_sends_a_key_to_the_coordinator_beside_its_owner(timeout_s):
     with cluster_of(9) as cluster:
@@ -90,12 +92,14 @@ def test_busy_client_sends_a_key_to_the_coordinator_beside_its_owner(timeout_s):
             assert ("z0", used.machine) in [ring.places[owner] for owner in owners]
 
 
+@pytest.mark.extended
 def test_clients_outside_the_cluster_find_the_nearest_zone():
     with cluster_of(6, 6, own_hosts=True, between_zones_s=0.04) as cluster:
         cluster.model.wait(0.3)
         assert {one.zone for one in served(cluster, lambda client: client.get("k"))} == {"z0"}
 
 
+@pytest.mark.extended
 def test_client_changes_coordinators_within_its_zone_and_then_leaves_the_zone():
     with cluster_of(9) as cluster:
         cores = {server.record: core for core, server in cluster.coordinators.items()}
@@ -108,6 +112,7 @@ def test_client_changes_coordinators_within_its_zone_and_then_leaves_the_zone():
         assert [zone == "z0" for zone in zones] == [True, True, True, False, False]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("per_s", [20, 300], ids=["lightly used", "busy"])
 def test_silent_machine_delays_no_operation_by_a_tenth_of_a_second(per_s):
     with cluster_of(6, 4) as cluster:
@@ -122,6 +127,7 @@ def test_silent_machine_delays_no_operation_by_a_tenth_of_a_second(per_s):
         assert 30 <= latencies.percentile_ms(100) < 100
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_request_survives_the_loss_of_all_four_coordinators_of_its_client(fault):
     with cluster_of(9) as cluster:
@@ -133,6 +139,7 @@ def test_request_survives_the_loss_of_all_four_coordinators_of_its_client(fault)
         assert call(cluster, lambda one: one.get(cluster.keys[0]))[0].found
 
 
+@pytest.mark.extended
 def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch):
     with cluster_of(3) as cluster:
         make_busy(cluster)
@@ -144,6 +151,7 @@ def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch)
         assert 0 < len(resent) <= locality.LATE_BURST
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("trip_s", [0.005, 0.04])
 def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeypatch, trip_s):
     with cluster_of(6, 2, between_zones_s=trip_s) as cluster:
@@ -160,6 +168,7 @@ def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeyp
         assert len(at_clients) + len(at_coordinators) < latencies.count / 20
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["none", "refusal", "kill", "pause", "cancel"])
 @pytest.mark.parametrize("count", [20, 100], ids=["within the pipeline", "beyond it"])
 def test_pipelined_operations_each_get_their_own_result(fault, count):
@@ -185,6 +194,7 @@ def test_pipelined_operations_each_get_their_own_result(fault, count):
         assert all(gets[at].value == key for at, key in enumerate(keys) if at not in failed)
 
 
+@pytest.mark.extended
 def test_all_clients_send_a_first_seen_set_to_one_coordinator():
     with cluster_of(9, 6) as cluster:
         firsts = call(cluster, lambda client: client.exact.first_seen(["a", "b"], name="set"))
@@ -195,6 +205,7 @@ def test_all_clients_send_a_first_seen_set_to_one_coordinator():
         )
 
 
+@pytest.mark.extended
 def test_view_is_sent_again_only_after_a_change(monkeypatch):
     replies, reply = [], ViewReplies.reply
     with cluster_of(3) as cluster:

@@ -191,6 +191,7 @@ def test_put_is_retried_with_same_id_after_connection_loss(
     run_scenario(scenario)
 
 
+@pytest.mark.extended
 @needs_fast_path
 @ways
 def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> None:
@@ -208,6 +209,7 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> No
     run_scenario(scenario)
 
 
+@pytest.mark.extended
 @needs_fast_path
 @ways
 def test_timeout_is_extended_while_replies_are_slow(
@@ -372,6 +374,7 @@ class FakeConnection:
         assert call == 9
 
 
+@pytest.mark.extended
 @needs_fast_path
 def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
     """Truncated and corrupted replies are either skipped or decoded as Python decodes them."""

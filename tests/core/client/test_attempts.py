@@ -405,6 +405,7 @@ _turns = st.one_of(
 )
 
 
+@pytest.mark.extended
 @given(st.lists(_turns, max_size=12), st.integers(1, 4), st.randoms())
 def test_batch_key_that_may_have_been_applied_never_ends_as_failed(
     turns: list[Any], count: int, chance: Any

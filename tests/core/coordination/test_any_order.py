@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -308,6 +309,7 @@ _steps = st.lists(
 )
 
 
+@pytest.mark.extended
 @given(
     _steps,
     st.sampled_from(

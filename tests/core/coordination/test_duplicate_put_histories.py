@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
 
+import pytest
+
 from dynamo_ray.core.coordination.minted_keys import MintedKeys
 from dynamo_ray.core.messages.messages import Merge, Mint, Minted
 from dynamo_ray.core.replica.replica import Replica
@@ -158,6 +160,7 @@ def survives(put: Put, puts: list[Put], left: set[bytes]) -> bool:
     return False
 
 
+@pytest.mark.extended
 def test_repeated_mints_lose_no_put_and_show_no_replaced_value() -> None:
     repeated = hidden = 0
     coincidences: set[int] = set()

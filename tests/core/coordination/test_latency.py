@@ -35,6 +35,7 @@ def test_old_samples_have_little_weight() -> None:
     assert latencies.quantile(0.99) < 0.003  # type: ignore[operator]
 
 
+@pytest.mark.extended
 @given(
     st.lists(st.floats(0.0, 100.0), min_size=MIN_SAMPLES, max_size=300),
     st.sampled_from([0.5, 0.9, 0.99, 1.0]),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -128,6 +129,7 @@ def routes(draw: st.DrawFn) -> Route:
     return Route(order[:copies], order[copies:], suspected, places)
 
 
+@pytest.mark.extended
 @given(routes(), st.data())
 def test_stand_ins_are_used_once_and_only_while_healthy(found: Route, data: st.DataObject) -> None:
     stand_ins = StandIns(found)
@@ -139,6 +141,7 @@ def test_stand_ins_are_used_once_and_only_while_healthy(found: Route, data: st.D
     assert len(spares) == min(len(owners), len(list(found.healthy_spares)))
 
 
+@pytest.mark.extended
 @given(routes())
 def test_stand_ins_stay_out_of_taken_zones_while_there_is_a_choice(found: Route) -> None:
     if not found.places:
@@ -153,6 +156,7 @@ def test_stand_ins_stay_out_of_taken_zones_while_there_is_a_choice(found: Route)
         free.remove(spare)
 
 
+@pytest.mark.extended
 @given(routes(), st.booleans())
 def test_minters_are_healthy_nodes_first_and_suspected_owners_last(
     found: Route, strict: bool

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ def probe(nodes: tuple[str, ...], took: tuple[float, ...]) -> Probe:
 PROBES = st.lists(st.builds(probe, st.permutations(NODES), TOOK), min_size=1, max_size=9)
 
 
+@pytest.mark.extended
 @given(PROBES, KNOWN)
 def test_predicted_staleness_falls_with_r_w_and_age(
     probes: list[Probe], known: dict[str, Lag]

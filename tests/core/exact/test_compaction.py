@@ -313,6 +313,7 @@ class Outages(World):
         super().ask(source, node, message, *more)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("n", [3, 5])
 def test_hilogs_with_long_outages_are_linearizable(n: int, seeds: range) -> None:
     count: Counter[str] = Counter()
@@ -323,6 +324,7 @@ def test_hilogs_with_long_outages_are_linearizable(n: int, seeds: range) -> None
     assert count["cutoffs"] > 40 and count["cleared"] > 40 and count["undecided"] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bug", [votes_ignore_the_cutoff, a_majority_clears_the_cutoff])
 def test_random_runs_detect_a_resurrected_value(bug, monkeypatch) -> None:
     bug(monkeypatch)

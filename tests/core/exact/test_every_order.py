@@ -547,6 +547,7 @@ def tombstone() -> int:
     return Search([b"old", None], told=1, readers=(0,)).run(nodes, *accepts, *forget)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "least"),
     [(transfer, 10**14), (lost_disk, 10**11), (living_owner, 10**16), (tombstone, 10**12)],
@@ -555,6 +556,7 @@ def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], 
     assert case() > least
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "rule"),
     [

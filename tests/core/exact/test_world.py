@@ -15,6 +15,7 @@ from tests.core.exact.world import World
 SEEDS = 50
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("n", "part"),
     [(n, i) for n, times in ((3, 6), (5, 2), (2, 1), (1, 1)) for i in range(times)],

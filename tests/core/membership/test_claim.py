@@ -143,6 +143,7 @@ arcs = st.lists(
 )
 
 
+@pytest.mark.extended
 @given(arcs, st.lists(st.integers(-4, 8).map(lambda n: Fraction(n, 2)), min_size=4, max_size=4))
 def test_slot_distribution_is_as_even_as_brute_force_finds(
     given_arcs: list[tuple[int, tuple[int, ...]]], due: list[Fraction]
@@ -182,6 +183,7 @@ def large_cluster(zones: str) -> tuple[list[Path], list[Fraction], int, int]:
     return nodes_in(*(f"{zones[i % len(zones)]}{i}" for i in range(256))), [ONE] * 256, 2048, 3
 
 
+@pytest.mark.extended
 def test_layouts_are_those_of_earlier_releases() -> None:
     """Never update the digests: with another layout, existing clusters would lose their keys."""
     layouts = [initial_layout(*varied_cluster(seed)) for seed in range(200)]

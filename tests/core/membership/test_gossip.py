@@ -41,6 +41,7 @@ def size(view: View) -> int:
     return len(view.records) + len(view.slots) + len(view.transfer_requests) + len(view.removals)
 
 
+@pytest.mark.extended
 @given(views, views)
 def test_members_have_the_same_merged_view_after_an_exchange(a: View, b: View) -> None:
     one, other = Talker(a), Talker(b)
@@ -50,6 +51,7 @@ def test_members_have_the_same_merged_view_after_an_exchange(a: View, b: View) -
     assert one.exchange(other) == (BucketEntries(b"", View()), None)
 
 
+@pytest.mark.extended
 @given(st.lists(views, min_size=3, max_size=3))
 def test_digests_depend_on_the_view_and_not_on_the_update_order(learnt: list[View]) -> None:
     found = set()
@@ -70,6 +72,7 @@ def test_digests_of_a_decoded_view_equal_those_of_the_original() -> None:
     assert Gossip(view).digests == Gossip(view_from(view.to_rows())).digests
 
 
+@pytest.mark.extended
 @given(views, views)
 def test_difference_of_two_views_has_all_missing_entries(knows: View, other: View) -> None:
     assert merge_views(knows, missing_entries(knows, other)) == merge_views(knows, other)
@@ -130,6 +133,7 @@ def rounds_until_all_know(count: int, seed: int) -> int:
     raise AssertionError("the views did not converge within 40 rounds")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [10, 100, 400])
 def test_change_reaches_all_members_in_logarithmic_rounds(count: int) -> None:
     """benchmarks/gossip.py measures the same growth in more detail."""

@@ -230,6 +230,7 @@ views = st.builds(
 )
 
 
+@pytest.mark.extended
 @given(views, views, views)
 def test_merging_is_commutative_associative_and_idempotent(a: View, b: View, c: View) -> None:
     assert merge_views(a, b) == merge_views(b, a)
@@ -239,6 +240,7 @@ def test_merging_is_commutative_associative_and_idempotent(a: View, b: View, c: 
     assert merge_views(a, b).to_rows() == merge_views(b, a).to_rows()
 
 
+@pytest.mark.extended
 @given(views)
 def test_random_view_is_unchanged_after_encoding_and_decoding(view: View) -> None:
     assert view_from(view.to_rows()) == view

@@ -134,6 +134,7 @@ def test_balanced_layout_with_many_owner_lists_and_uneven_first_owners_is_not_ch
     assert rebalance_slots(rows, nodes_in("aaabbbccc"), [ONE] * 9) == rows
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zones", ["a", "abc"])
 @pytest.mark.parametrize("size", [128, 255, 257])
 def test_plan_for_256_nodes_is_even_and_takes_few_calls_per_slot(zones: str, size: int) -> None:

@@ -291,6 +291,7 @@ def taken(members: list[Member]) -> set[bytes]:
 sizes = st.tuples(st.sampled_from([1, 7, 31, 64, 100, 256]), st.integers(1, 5))
 
 
+@pytest.mark.extended
 @given(clusters(), sizes)
 @costly
 def test_initial_ring_spreads_owners_and_lists_each_node_once_per_partition(
@@ -318,6 +319,7 @@ def check_spread(ring: Ring) -> None:
         assert len({place[node] for node in owners}) == machines
 
 
+@pytest.mark.extended
 @given(clusters(zoned=False), sizes)
 @costly
 def test_slots_and_first_copies_follow_the_weights_without_zones(
@@ -333,6 +335,7 @@ def test_slots_and_first_copies_follow_the_weights_without_zones(
             assert abs(firsts_of(ring)[node] - share) < 1
 
 
+@pytest.mark.extended
 @given(clusters(), st.randoms(use_true_random=False))
 @costly
 def test_initial_ring_does_not_depend_on_the_order_of_members(
@@ -351,6 +354,7 @@ def moves(before: Ring, after: Ring) -> list[tuple[bytes, bytes]]:
     return [(old, new) for old, new in both if old != new]
 
 
+@pytest.mark.extended
 @given(clusters())
 @costly
 def test_rebalancing_with_unchanged_members_moves_nothing(cluster: list[Member]) -> None:
@@ -398,6 +402,7 @@ def test_a_third_zone_gets_a_copy_of_everything() -> None:
     assert all(abs(n - 768 / 9) <= 6 for n in slots_of(three).values())
 
 
+@pytest.mark.extended
 @given(clusters(), clusters(), st.integers(0, 5))
 @costly
 def test_any_change_keeps_owners_distinct_and_spread(

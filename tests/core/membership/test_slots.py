@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -144,6 +145,7 @@ views = st.builds(
 )
 
 
+@pytest.mark.extended
 @given(st.lists(views, max_size=4))
 def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
     one = other = FOUNDED

@@ -276,6 +276,7 @@ _plain = st.recursive(
 _near = st.one_of(_plain, st.sampled_from([[b"k"], [ID], [0], [None], 0, False, 1000]))
 
 
+@pytest.mark.extended
 @given(st.sampled_from([40, 41]), st.lists(_near, max_size=9))
 def test_malformed_client_request_raises_only_bad_message_error(
     kind: int, given: list[Any]
@@ -288,6 +289,7 @@ def test_malformed_client_request_raises_only_bad_message_error(
     assert type(message.options.strict) is bool
 
 
+@pytest.mark.extended
 @given(_plain, st.lists(_plain, max_size=5))
 def test_malformed_message_raises_only_bad_message_error(kind: Any, given: list[Any]) -> None:
     try:

@@ -43,6 +43,7 @@ def any_state(rng: random.Random) -> bytes:
     return normalize_marks(with_replaced(encoded, repeated))
 
 
+@pytest.mark.extended
 def test_the_count_is_that_of_the_keys_in_which_a_read_finds_a_value(new_map: Any) -> None:
     rng, maps = random.Random(1), [new_map() for _ in range(8)]
     counter = Census(maps, scan_states)

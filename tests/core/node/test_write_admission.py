@@ -245,6 +245,7 @@ def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
 # Memory accounting.
 
 
+@pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 300), st.sampled_from("pmdfa"))))
 def test_counted_bytes_equal_the_held_bytes_after_any_events(
     events: list[tuple[int, int, str]],

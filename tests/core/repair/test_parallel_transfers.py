@@ -97,6 +97,7 @@ class Moving:
                 break
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(16))
 def test_owner_has_every_acknowledged_write_after_transfers_and_faults(seed: int) -> None:
     at = Moving(seed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -166,6 +167,7 @@ _owners = st.permutations([A, B, C, D, E]).map(lambda nodes: tuple(nodes[:3]))
 _rings = st.lists(st.lists(_owners, min_size=4, max_size=4), min_size=2, max_size=6)
 
 
+@pytest.mark.extended
 @given(_rings, st.randoms(use_true_random=False))
 def test_ring_change_keeps_the_anti_entropy_schedule_of_each_owner_pair(
     changes: list[list[tuple[bytes, ...]]], chance: Any

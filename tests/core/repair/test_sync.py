@@ -148,6 +148,7 @@ _states = st.sampled_from([OLD, NEW, OTHER, merge(OLD, OTHER), state(version(dot
 _contents = st.dictionaries(_keys, _states)
 
 
+@pytest.mark.extended
 @given(_contents, _contents, _contents)
 def test_all_owners_hold_the_merged_state_after_their_merkle_comparisons(
     a: Held, b: Held, c: Held

@@ -188,6 +188,7 @@ def spans(of: list[int]) -> float:
     return (of[-1] - of[0]) / (len(of) - 1)
 
 
+@pytest.mark.extended
 def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
     """Clients have priority, except that a closed partition blocks their writes and must hurry."""
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
@@ -196,6 +197,7 @@ def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
     assert spans(sent[True]) < 100 + 2 * TICK_MS
 
 
+@pytest.mark.extended
 def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     """Pauses must not be rounded to ticks, because bursts of pages would delay clients."""
     at = World(ALONE, {A: [keys(40 * PAGE_KEYS)]}, transfer_requests=TO_B)
@@ -215,6 +217,7 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     assert pauses == {round(5 * 5 / TRANSFER_SHARE)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
 def test_transfer_does_not_pause_without_clients_or_other_sources(others: int, asks: bool) -> None:
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
@@ -266,6 +269,7 @@ def test_ring_of_many_partitions_publishes_more_slots_together() -> None:
     assert [len(slots) for _, slots in at.published] == [32, 18]
 
 
+@pytest.mark.extended
 def test_partition_written_faster_than_sent_moves_without_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

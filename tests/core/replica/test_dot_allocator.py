@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -119,6 +120,7 @@ _forgetful = st.lists(
 )
 
 
+@pytest.mark.extended
 @given(_forgetful)
 @settings(max_examples=300)
 def test_a_node_that_forgets_a_key_again_and_again_reuses_no_dot(

@@ -34,6 +34,7 @@ def sorted_anew(maps: Maps, prefix: bytes, after: bytes, most: int) -> tuple[Any
     return [key for key, _ in rows], [state for _, state in rows]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @given(_changes, _key, _key, st.integers(0, 9))
 def test_range_matches_a_full_sort_after_any_changes(
@@ -59,6 +60,7 @@ def test_range_matches_a_full_sort_after_any_changes(
         assert orders.keys_after(1, after, most) == sorted_anew([maps[1]], b"", after, most)[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("in_turn", [False, True])
 def test_range_matches_a_full_sort_while_thousands_of_keys_change(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from hashlib import blake2b
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -59,6 +60,7 @@ def test_roots_are_equal_exactly_for_equal_contents(
     assert (root(MerkleForest([one])) == root(MerkleForest([other]))) == (one == other)
 
 
+@pytest.mark.extended
 @given(CONTENTS, CHANGES, st.integers(1, 5))
 def test_incremental_tree_equals_a_tree_built_from_scratch(
     held: dict[bytes, bytes], changes: list[tuple[bytes, bytes | None]], often: int

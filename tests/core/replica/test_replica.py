@@ -539,6 +539,7 @@ class Three:
             self.persist(name)
 
 
+@pytest.mark.extended
 @given(_steps)
 def test_acknowledged_writes_survive_any_sequence_of_events(steps: list[tuple[Any, ...]]) -> None:
     three = Three()

@@ -118,6 +118,7 @@ def test_scan_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) 
 KEYS = st.binary(min_size=1, max_size=2)
 
 
+@pytest.mark.extended
 @settings(deadline=None)
 @given(st.dictionaries(KEYS, st.integers(1, 9), max_size=12), st.data())
 def test_key_delivered_to_its_owner_during_a_scan_is_found(kept: dict[bytes, int], data) -> None:
@@ -226,6 +227,7 @@ class Moving:
     seen = 0
 
 
+@pytest.mark.extended
 @settings(deadline=None, max_examples=300)
 @given(st.integers())
 def test_partition_that_changes_hands_during_a_scan_is_read_whole(seed: int) -> None:

@@ -56,6 +56,7 @@ def span(
     return effects[0]
 
 
+@pytest.mark.extended
 @settings(max_examples=300)
 @given(st.integers(0, 2**32), st.integers(1, 12))
 def test_prefix_listing_finds_each_acknowledged_key_once_if_r_owners_answer(

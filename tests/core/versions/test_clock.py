@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def clock_from(events: frozenset[Dot]) -> Clock:
     return clock({}, events)
 
 
+@pytest.mark.extended
 @given(dot_sets, dot_sets, dot_sets)
 def test_join_is_commutative_associative_and_idempotent(
     x: frozenset[Dot], y: frozenset[Dot], z: frozenset[Dot]

@@ -134,6 +134,7 @@ def test_put_id_with_an_implausible_time_counts_as_old() -> None:
 _marks = st.lists(st.integers(0, 3), max_size=3)
 
 
+@pytest.mark.extended
 @given(
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), _marks), min_size=2, max_size=6)
 )

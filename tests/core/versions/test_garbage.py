@@ -68,6 +68,7 @@ def test_concatenated_writer_ids_are_split() -> None:
 _dots = st.builds(dot, st.sampled_from("abc"), st.integers(1, 6), key_epoch=st.integers(1, 2))
 
 
+@pytest.mark.extended
 @given(st.sets(_dots, min_size=1, max_size=5), st.sets(_dots, max_size=8), st.data())
 def test_removal_of_writers_keeps_versions_and_other_clock_entries(
     shown: set[Dot], seen: set[Dot], data: st.DataObject

@@ -97,6 +97,7 @@ def test_purged_version_wins_over_the_same_version_with_its_value() -> None:
     assert digest(expiring) == digest(hidden)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_merge_is_commutative_associative_and_idempotent(history: History) -> None:
     states = list(dict.fromkeys(held for held, _ in history.states))[-6:]
@@ -110,6 +111,7 @@ def test_merge_is_commutative_associative_and_idempotent(history: History) -> No
         assert merge(merge(a, b), c) == merge(a, merge(b, c))
 
 
+@pytest.mark.extended
 @given(histories)
 def test_merge_all_equals_merging_one_by_one(history: History) -> None:
     states = [held for held, _ in history.states][-7:]
@@ -117,6 +119,7 @@ def test_merge_all_equals_merging_one_by_one(history: History) -> None:
         assert merge_all(states[:count]) == reduce(merge, states[:count])
 
 
+@pytest.mark.extended
 @given(histories)
 def test_merge_is_the_union_of_what_two_copies_know(history: History) -> None:
     for (a, left), (b, right) in product(history.states[-5:], repeat=2):
@@ -124,6 +127,7 @@ def test_merge_is_the_union_of_what_two_copies_know(history: History) -> None:
         history.check(merge(a, b), twin)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_fast_path_and_general_path_give_the_same_merge(history: History) -> None:
     states = [held for held, _ in history.states]
@@ -148,6 +152,7 @@ def _gone(before: State, after: State) -> list[tuple[bytes, bytes]]:
     return [(v.put_id, dot_bytes(v.dot)) for v in before.versions if v.dot not in kept]
 
 
+@pytest.mark.extended
 @given(histories)
 def test_purging_commutes_with_merge(history: History) -> None:
     """Purging expired values before or after a merge gives the same digest."""
@@ -163,6 +168,7 @@ def _purge(held: bytes) -> bytes:
     return encode(State(decoded.clock, tuple(purged(v) for v in decoded.versions)))
 
 
+@pytest.mark.extended
 @given(histories)
 def test_replaced_lists_every_version_that_a_merge_dropped(history: History) -> None:
     for (a, _), (b, _) in product(history.states[-6:], repeat=2):
@@ -200,6 +206,7 @@ def _ids(pairs: list[tuple[bytes, bytes]]) -> set[tuple[Dot, bytes]]:
     return {(Dot(d[:30], int.from_bytes(d[30:], "big")), put_id) for put_id, d in pairs}
 
 
+@pytest.mark.extended
 @given(histories, st.integers(0, 10))
 def test_merged_state_does_not_depend_on_the_delivery_order(history: History, turn: int) -> None:
     states = [held for held, _ in history.states][-5:]

@@ -225,6 +225,7 @@ def test_fast_path_and_general_path_give_the_same_mint(history: History) -> None
         assert mint(held, at, context, content) == _mint_by_merge(held, at, context, content)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_new_clock_covers_the_old_clock_the_context_and_the_new_dot(history: History) -> None:
     for held, at, context, content in history.mints:
@@ -238,6 +239,7 @@ def test_new_clock_covers_the_old_clock_the_context_and_the_new_dot(history: His
         assert shown(minted.state)[at] == content.payload
 
 
+@pytest.mark.extended
 @given(histories)
 def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
     """This holds in any order, so a put can replicate its delta instead of the whole state."""
@@ -247,6 +249,7 @@ def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
         assert merge_all(deltas[::-1]) == merge_all(deltas + states)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_own_dot_agrees_with_the_clock(history: History) -> None:
     for held, _ in history.states[-4:]:

@@ -39,6 +39,7 @@ def test_truncated_or_overlong_state_is_refused() -> None:
             split_state(nonsense)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_added_sibling_gives_the_same_state_as_a_merge(history: History) -> None:
     deltas = [mint(*one).delta for one in history.mints]

@@ -171,6 +171,7 @@ def test_state_with_versions_is_refused_as_a_clock() -> None:
     assert decode_clock(clock_of(SIMPLE)) == clock({A: 2})
 
 
+@pytest.mark.extended
 @given(histories)
 def test_state_has_exactly_one_encoding(history: History) -> None:
     states = [held for held, _ in history.states]
@@ -191,6 +192,7 @@ def _only(held: bytes) -> Clock:
     return Clock({last.writer: last.counter})
 
 
+@pytest.mark.extended
 @given(histories)
 def test_truncated_state_is_refused(history: History) -> None:
     for held in dict.fromkeys([SIBLINGS, *(held for held, _ in history.states[-2:])]):
@@ -199,6 +201,7 @@ def test_truncated_state_is_refused(history: History) -> None:
                 decode_strict(held[:end])
 
 
+@pytest.mark.extended
 @given(histories, st.sampled_from([0x01, 0x02, 0x80, 0xFF]))
 def test_a_changed_byte_gives_another_canonical_state_or_is_refused(
     history: History, mask: int
@@ -215,6 +218,7 @@ def test_a_changed_byte_gives_another_canonical_state_or_is_refused(
             assert all(v.dot.counter > 0 and found.clock.covers(v.dot) for v in found.versions)
 
 
+@pytest.mark.extended
 @given(histories, st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), max_size=2))
 def test_is_canonical_agrees_with_decode_strict(
     history: History, changes: list[tuple[int, int]]

@@ -155,6 +155,7 @@ GUARDS = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
     guard.check(first_seed)

@@ -11,6 +11,8 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed, run_shared_seed
 
+pytestmark = pytest.mark.extended
+
 MS = 1000
 SMALL = Plan(clients=0, shared_clients=2, think_us=20 * MS, small_bytes=0)
 

@@ -13,6 +13,7 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_first_seen_seed, run_seed
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(0)
 def test_every_seed_grants_each_key_once(seeds):
     results = [run_first_seen_seed(seed) for seed in range(max(4, len(seeds) // 20))]

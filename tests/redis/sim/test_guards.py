@@ -21,6 +21,8 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 from tests.support.guards import MS, Guard
 
+pytestmark = pytest.mark.extended
+
 HOT = Plan(
     clients=1,
     operations=15,

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.loopback import Loopback, run, until
 
 AT_ONCE = 6
@@ -31,6 +33,7 @@ async def _done_meanwhile(cluster: Loopback, busy: Any, other: Any) -> list[int]
     return found
 
 
+@pytest.mark.extended
 def test_single_put_is_answered_before_most_keys_of_a_busy_client(
     tmp_path: Path,
 ) -> None:

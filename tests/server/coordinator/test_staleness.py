@@ -23,6 +23,7 @@ async def some_left_out(client: AsyncClient) -> Staleness:
                 return found
 
 
+@pytest.mark.extended
 def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -43,6 +44,7 @@ def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_staleness_leaves_out_keys_of_a_node_that_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:

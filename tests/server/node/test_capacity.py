@@ -47,6 +47,7 @@ async def status_of(cluster: Loopback, client: object) -> Status:
     return await status(client.session, cluster.credentials)  # type: ignore[attr-defined]
 
 
+@pytest.mark.extended
 def test_a_full_cluster_refuses_new_data_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +130,7 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
 def test_overwrites_never_fill_a_small_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float

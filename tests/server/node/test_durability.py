@@ -300,6 +300,7 @@ def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_a_full_disk_makes_a_node_read_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str
@@ -451,6 +452,7 @@ def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> Non
     run(scenario())
 
 
+@pytest.mark.extended
 def test_large_log_appends_run_in_a_thread(tmp_path: Path) -> None:
     """Large appends leave the event loop, and writes that arrive meanwhile keep their order."""
 

@@ -30,6 +30,7 @@ async def small_cluster(folder: Path) -> AsyncIterator[Loopback]:
             yield cluster
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ttl_s", [None, 1000])
 def test_estimate_is_close_to_the_memory_that_exact_keys_take(
     tmp_path: Path, monkeypatch, ttl_s
@@ -57,6 +58,7 @@ def test_estimate_is_close_to_the_memory_that_exact_keys_take(
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way_out", ["expiry", "deletes"])
 def test_filling_cluster_warns_then_refuses_writes_then_frees_memory(
     tmp_path: Path, monkeypatch, way_out

@@ -19,6 +19,8 @@ from dynamo_ray.server.node.server import NodeServer
 from tests.server.test_changing import balanced, join
 from tests.support.loopback import Loopback, run, until
 
+pytestmark = pytest.mark.extended
+
 RETENTION_S = 2
 SETTINGS = Settings(partitions=8)
 NUMBERS = itertools.count()

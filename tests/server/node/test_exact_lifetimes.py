@@ -61,6 +61,7 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
     return listed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
 def test_redis_ttl_ends_on_time_but_the_timer_of_a_lease_restarts(tmp_path: Path, event) -> None:
     async def scenario() -> None:
@@ -80,6 +81,7 @@ def test_redis_ttl_ends_on_time_but_the_timer_of_a_lease_restarts(tmp_path: Path
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
 def test_system_clock_that_jumps_ahead_does_not_shorten_a_lease(tmp_path: Path, event) -> None:
     async def scenario() -> None:

@@ -19,6 +19,8 @@ from dynamo_ray.storage.markers import ENDED, has_ended
 from dynamo_ray.storage.ownership import LOCK
 from tests.storage.stores import record, started
 
+pytestmark = pytest.mark.extended
+
 NODE = """
 import os, signal, sys, time
 from pathlib import Path

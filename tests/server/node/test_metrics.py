@@ -67,6 +67,7 @@ def test_each_request_is_timed_once_by_its_kind(
     assert (sum(one.get("data", 0) for one in fsyncs) >= 20) == (durability == "synced")
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(module() is None, reason="the C library is not built")
 def test_fast_path_metrics_count_each_answer_by_its_kind() -> None:
     total: Counter[str] = Counter()

@@ -50,6 +50,7 @@ def is_logged(server: NodeServer) -> bool:
     return server.storage.appended == server.node.replica.queue.last
 
 
+@pytest.mark.extended
 def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
@@ -77,6 +78,7 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
     run(scenario(), 80)
 
 
+@pytest.mark.extended
 def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:

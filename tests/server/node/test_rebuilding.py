@@ -19,6 +19,7 @@ async def crash_all(cluster: Loopback) -> None:
         await cluster.kill_node(name)
 
 
+@pytest.mark.extended
 def test_nodes_rebuild_and_count_for_quorums_again_after_a_power_loss(
     tmp_path: Path, monkeypatch
 ) -> None:

@@ -198,6 +198,7 @@ def test_records_written_together_share_one_fsync(home: Home, disk: type[Watched
     run(scenario())
 
 
+@pytest.mark.extended
 def test_synced_registers_survive_a_kill_at_any_moment(home: Home) -> None:
     """After each kill, every register is at least as new as its last write reported as synced."""
     rng = random.Random(1)

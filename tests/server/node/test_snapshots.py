@@ -167,6 +167,7 @@ def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.Mo
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> None:
     """A partition of 60,000 keys is copied in short slices, and the longest one is reported."""
 

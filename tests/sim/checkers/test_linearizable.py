@@ -436,6 +436,7 @@ def damaged(rng: Random, history: list[Operation]) -> list[Operation]:
     return [*history[:index], other, *history[index + 1 :]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("told", [1.0, 0.5, 0.0])
 def test_checker_agrees_with_brute_force_on_short_histories(told: float) -> None:
     rng = Random(f"short {told}")
@@ -453,6 +454,7 @@ def test_checker_agrees_with_brute_force_on_short_histories(told: float) -> None
     assert min(count.values()) > 300
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("overlap", [0.4, 3, 8])
 @pytest.mark.parametrize("told", [1.0, 0.7])
 def test_valid_histories_pass_and_most_altered_ones_fail(overlap: float, told: float) -> None:
@@ -473,6 +475,7 @@ def sequence(count: int) -> list[Operation]:
     return history
 
 
+@pytest.mark.extended
 def test_work_grows_linearly_with_history_length() -> None:
     history = sequence(10_000)
     assert check_history(history, work=20_000).finding is RIGHT

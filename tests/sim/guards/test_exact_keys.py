@@ -149,11 +149,13 @@ GUARDS = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_history_is_linearizable_only_with_its_guard(guard: Guard, first_seed) -> None:
     guard.check(first_seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(5))
 def test_concurrent_removal_of_a_key_does_not_block_writes(seed: int) -> None:
     """With skewed clocks, all owners consider a tombstone old enough to remove at once."""

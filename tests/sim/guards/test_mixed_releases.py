@@ -104,6 +104,7 @@ GUARDS = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard, first_seed) -> None:
     guard.check(first_seed)

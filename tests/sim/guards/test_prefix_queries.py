@@ -243,6 +243,7 @@ GUARDS = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_without_its_guard_a_page_is_wrong_and_with_it_none_is(guard: Guard, first_seed) -> None:
     guard.check(first_seed)

@@ -167,6 +167,7 @@ GUARDS = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_scenario_passes_only_with_its_guard(guard: Guard, short_settling, first_seed) -> None:
     guard.check(first_seed)

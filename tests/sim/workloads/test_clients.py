@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
@@ -19,6 +21,7 @@ def connected(cluster: SimCluster, name: str, is_embedded: bool = False) -> Work
     return worker
 
 
+@pytest.mark.extended
 def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> None:
     """The client's request window is full when a node that its quorums need is lost."""
     world = World(1)

@@ -21,6 +21,8 @@ from dynamo_ray.sim.ray import REPLACE_AFTER_S
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.following import FollowingRun, run_following
 
+pytestmark = pytest.mark.extended
+
 PLAN = Plan(
     follows=True,
     nodes=4,

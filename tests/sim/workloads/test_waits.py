@@ -15,6 +15,8 @@ from dynamo_ray.sim.checkers.linearizable import Finding, Operation, check_histo
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.workloads.waits import run_waiting
 
+pytestmark = pytest.mark.extended
+
 NO_FAULTS = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 

@@ -145,6 +145,7 @@ CHANGES: list[tuple[Callable[[History], None], str]] = [
 ]
 
 
+@pytest.mark.extended
 def test_recorded_history_passes_all_checkers(real: History) -> None:
     """The real history passes, and is not trivial: it has siblings and mostly successful writes."""
     history = copy.deepcopy(real)
@@ -157,6 +158,7 @@ def test_recorded_history_passes_all_checkers(real: History) -> None:
     assert any(len(state.versions) > 1 for state in states)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change, checker", CHANGES, ids=lambda one: getattr(one, "__name__", one))
 def test_altered_history_is_rejected_by_its_checker(
     real: History, change: Callable[[History], None], checker: str

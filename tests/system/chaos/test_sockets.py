@@ -60,6 +60,7 @@ def echoed(one: socket.socket, text: bytes) -> bytes:
     return one.recv(100)
 
 
+@pytest.mark.extended
 def test_cut_connection_passes_nothing_until_healed(echoes: list[Echo]) -> None:
     far, near = echoes
     with far.connect() as apart, near.connect() as within:

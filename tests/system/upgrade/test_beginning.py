@@ -88,6 +88,7 @@ def opened_by_the_first_release(folder: Path, place: Path) -> str:
     return done.stderr.strip().splitlines()[-1].rpartition("errors.")[2]
 
 
+@pytest.mark.extended
 def test_data_directory_keeps_the_old_format_until_all_nodes_upgrade(tmp_path: Path) -> None:
     folder = tmp_path / "data"
 
@@ -132,6 +133,7 @@ def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path) -> None:
     """Exact keys stay off while one node is down, because it may return with an old release."""
     folder = tmp_path / "data"
@@ -183,6 +185,7 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_replica_is_not_transferred_before_its_target_supports_exact_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

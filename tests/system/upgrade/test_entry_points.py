@@ -58,6 +58,7 @@ def test_earlier_node_can_start_its_watchdog_by_the_old_module_name(tmp_path: Pa
         assert os.lseek(node.fileno(), 0, os.SEEK_CUR), "the watchdog has listened to its node"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("commit", [PREVIOUS, None], ids=["previous", "current"])
 def test_upgrade_notices_an_installation_whose_node_server_does_not_load(
     commit: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -69,6 +70,7 @@ def test_upgrade_notices_an_installation_whose_node_server_does_not_load(
     assert found == {"installed": "", "problem": "ImportError: half installed"}
 
 
+@pytest.mark.extended
 def test_objects_that_the_previous_release_pickled_still_work(tmp_path: Path) -> None:
     old, config = sources(PREVIOUS, tmp_path / "old"), SimpleNamespace(name="carts")
     with Threaded(tmp_path / "data") as served:

@@ -64,6 +64,7 @@ FIRST, *BETWEEN = list(COMMITS)[:-3]
 LATEST = list(COMMITS)[-3:]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "version",
     [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), *LATEST],
@@ -110,6 +111,7 @@ async def readable(space: Any, keys: list[str]) -> None:
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("version", COMMITS)
 def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_path: Path) -> None:
     """The new node receives its partitions, including any registers of exact keys."""

@@ -30,6 +30,7 @@ async def poll(client: Any, cluster: Loopback, condition: Callable[[Status], Any
     return info
 
 
+@pytest.mark.extended
 def test_status_reports_encryption_and_certificate_expiry(
     tmp_path: Path, renew: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -405,6 +405,7 @@ class SlowProxy(Proxy):
         writer.close()
 
 
+@pytest.mark.extended
 def test_slow_connection_is_not_closed_as_stalled(on_net: Any, how: str) -> None:
     """The TLS write buffer does not shrink while an earlier large message is still being sent."""
 

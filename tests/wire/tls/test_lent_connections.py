@@ -44,6 +44,7 @@ def records_of(connection, plain):
     return connection._transport.cipher.encrypt(plain)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("encrypted")
 class TestInlineServing:
     @pytest.fixture(autouse=True, params=[pytest.param("native", marks=needs_native), "Python"])
@@ -138,6 +139,7 @@ class TestInlineServing:
             assert "TLS failed" in there.closed_by and connection.late_replies == 0
 
 
+@pytest.mark.extended
 @needs_native
 class TestBlockingClient:
     @pytest.fixture
@@ -206,6 +208,7 @@ class TestBlockingClient:
         assert first.put_ids == second.put_ids and second.options.again
 
 
+@pytest.mark.extended
 @needs_native
 class TestCallerThreads:
     @pytest.fixture
@@ -232,6 +235,7 @@ class TestCallerThreads:
             assert setup.client.get("key").context == written.context
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("python_cipher")
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""

@@ -23,6 +23,7 @@ from tests.wire.tls.test_connections import speaking
 CROWD = 60
 
 
+@pytest.mark.extended
 def test_client_begins_one_tls_handshake_per_loop_iteration(
     on_net: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
