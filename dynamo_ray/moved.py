@@ -132,7 +132,7 @@ _MOVES = {
 }
 # Renamed classes and functions, which a module also has under their old names once it has been
 # imported by an old path.
-_RENAMED = {"Charter": "ClusterConfig"}
+_RENAMED = {"Charter": "ClusterConfig", "Door": "ListenerConfig"}
 
 
 def _path(package: str, name: str) -> str:
@@ -179,7 +179,7 @@ class Moved(MetaPathFinder, Loader):
 
 
 def keep_names(package: str, *modules: str) -> None:
-    """Let a package that was once a module provide the names that are now in `modules`."""
+    """Keep the names in `modules` importable from `package`, as in earlier releases."""
 
     def get(name: str) -> Any:
         # `from package import submodule` asks here first, and must not load the other modules.

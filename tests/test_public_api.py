@@ -142,3 +142,15 @@ def test_names_of_the_row_encoding_are_importable_from_their_old_module() -> Non
     from cli.items import Number, lookup
 
     assert lookup({"a": [Number("1.50")]}, "a.0").usual() == "1.5"
+
+
+def test_wire_package_provides_the_names_that_it_once_exported() -> None:
+    names = """
+        CLIENT MAX_FRAME_BYTES PEER PING Backoff CallError Connection Credentials Door Failure
+        FrameError FrameFault FrameReader Handler Hooks Identity Listener OnFailure OnReply
+        Options Peer PortInUseError RefusalCode RefusedError TokenError UnreachableError Welcome
+        WireError client_credentials client_key client_token connect pack peer_credentials
+        peer_key serve
+    """
+    wire = importlib.import_module("dynamo_ray.wire")
+    assert [name for name in names.split() if not hasattr(wire, name)] == []
