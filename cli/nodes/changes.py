@@ -1,4 +1,4 @@
-"""What the `node` and `ring` commands share: the preview of a change, its progress and report."""
+"""Shows the preview, progress and report of a change, for the `node` and `ring` commands."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What the code needs from its process: clocks, threads, forks, imports and memory limits."""
+"""Access to the current process: clocks, threads, forks, imports and memory limits."""

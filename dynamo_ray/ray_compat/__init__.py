@@ -1,1 +1,1 @@
-"""What differs between releases of Ray. Importing these modules does not load Ray."""
+"""Adapters for the releases of Ray. Importing these modules does not load Ray."""

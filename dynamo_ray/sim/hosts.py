@@ -171,7 +171,7 @@ class CoordinatorHost(Host):
 
 
 class NodeObserver(Protocol):
-    """What a host reports to the checker of its node (checkers/witness.py)."""
+    """The events that a host reports to the checker of its node (checkers/witness.py)."""
 
     logged: dict[bytes, bytes]
     synced: dict[bytes, bytes]

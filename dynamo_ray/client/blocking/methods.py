@@ -41,7 +41,7 @@ def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
 
 
 class BlockingClient(Protocol):
-    """What the parts of a synchronous Client need from it."""
+    """The interface through which a synchronous Client's parts call it."""
 
     _coding: Coding
     _options: dict[str, Any]

@@ -1,1 +1,1 @@
-"""How a client's requests reach a coordinator: sessions, batching, flow control and failover."""
+"""Sends a client's requests to coordinators: sessions, batching, flow control and failover."""

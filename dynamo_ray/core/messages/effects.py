@@ -167,6 +167,6 @@ _Direct = Persist | PersistVotes | Renew | Publish | Grant | ExchangeViews | Wak
 NodeEffect = SendReply | SendToPeer | Fsync | _Direct
 """All that a storage node's server performs."""
 Effect = Reply | Send[NodeRequest] | _Direct
-"""What the parts of a node return. `Node` holds each Reply back, and adds an epoch to each Send."""
+"""The effects of a node's parts. `Node` holds each Reply back, and adds an epoch to each Send."""
 OperationEffect = Send[DataRequest] | Done
-"""What a put or get returns to its coordinator."""
+"""The effects that a put or get returns to its coordinator."""

@@ -91,7 +91,7 @@ def _sum(held: bytes | None, given: bytes | None) -> bytes | Outcome:
 
 
 class Definition(NamedTuple):
-    """What an operation takes and does. Validation, upgrades, owners and the simulator use this."""
+    """The arguments, effect and feature level of one kind of operation on exact keys."""
 
     level: Level
     new_value: Callable[[bytes | None, bytes | None], bytes | Outcome | None] | None = None

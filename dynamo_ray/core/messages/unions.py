@@ -59,12 +59,12 @@ from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 DataRequest = Mint | Merge | Fetch
 """A read or write of ordinary keys."""
 AcceptorRequest = Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
-"""What the owners of exact keys send to each other."""
+"""The messages that the owners of exact keys send to each other."""
 ExactRequest = AcceptorRequest | Operate | FetchExact | TransferRegisters
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
 RepairRequest = ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
 CoordinatorRequest = DataRequest | Operate | FetchExact
-"""What a coordinator sends to the owners of a client's keys."""
+"""The requests that a coordinator sends to the owners of a client's keys."""
 NodeRequest = DataRequest | ExactRequest | RepairRequest | Copy | Scan | Range
 
 AcceptorReply = Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
