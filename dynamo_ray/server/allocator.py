@@ -1,4 +1,4 @@
-"""Keeps a member's allocator from returning large buffers to the system.
+"""Keeps malloc in a server process from returning large buffers to the operating system.
 
 glibc returns such a buffer as soon as it is freed, so the next large value is copied into new
 pages, which takes over ten times as long. Only members call this, never a user's process.
@@ -19,7 +19,7 @@ TUNABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES"
 
 
 def keep_large_buffers() -> bool:
-    """Tune this process's allocator if it is glibc's, and return whether that was done."""
+    """Tell glibc's malloc to keep large freed buffers for reuse. Return whether that was done."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "gnu_get_libc_version") or any(name in os.environ for name in TUNABLES):
         return False

@@ -1,4 +1,4 @@
-"""Ends a member's process when an assertion of the core fails.
+"""Ends a node's or coordinator's process when an assertion in `dynamo_ray.core` fails.
 
 The event that failed returns no effects, so nothing of it is logged or acknowledged. But it may
 have left memory half changed, and later replies could show that. So the process ends at once, Ray
@@ -22,7 +22,7 @@ def enable_fail_stop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def stop_if_invariant_failed(error: BaseException | None) -> None:
-    """End the process if `error` is a failed assertion of the core. Call it before going on."""
+    """End the process if the caught `error` is an assertion that failed in `dynamo_ray.core`."""
     if not isinstance(error, AssertionError):
         return
     modules = [frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)]

@@ -27,16 +27,16 @@ class FeatureNegotiation:
         self._requested: set[bytes] = set()
 
     def is_missing(self, level: Level) -> bool:
-        """True if at least one node is known not to support this level."""
+        """True if some node is known to run a release that is too old for this feature level."""
         return bool(self._levels.members_below(level, self._server.view))
 
     def all_support(self, level: Level) -> bool:
-        """True if every member, including coordinators, announces support of this level."""
+        """True if all nodes and coordinators announce that they support this feature level."""
         records = self._server.view.records.values()
         return all(published_level(record) >= level for record in records if record.host)
 
     def nodes_support(self, level: Level) -> bool:
-        """True if every node of the ring is known to support this level."""
+        """True if every storage node in the ring is known to support this feature level."""
         nodes = [member.node for member in self._server.ring.members]
         return self._levels.all_support(level, self._server.view, nodes)
 

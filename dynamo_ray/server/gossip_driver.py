@@ -35,7 +35,7 @@ OnReply = Callable[[int, list[Any]], None]
 
 
 class GossipDriver:
-    """Exchanges one member's view with other members by gossip."""
+    """Exchanges this server's membership view with other cluster members by gossip."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class GossipDriver:
         return self._machine.digests.digests
 
     def on_connected(self, node: bytes) -> None:
-        """Exchange views with a node that has just been connected, as soon as it is its turn."""
+        """Queue a gossip exchange with a newly connected node. Only a few run at a time."""
         # If a starting member asked all nodes at once, each would send it the same missing entries.
         self._queued[node] = None
         self._exchange_queued()
@@ -97,7 +97,7 @@ class GossipDriver:
                 self.exchange(node)
 
     def spread(self, widely: bool = False) -> None:
-        """Push the view's new entries to a few random members, or to many if `widely`."""
+        """Gossip new membership entries to a few random members, or to many if `widely`."""
         news = self._machine.take_news()
         if news is not None:
             rows, incoming = news.view.to_rows(), self._incoming()
@@ -199,7 +199,7 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Parse `rows`, skipping some that are in `known`. Return None if they are malformed."""
+    """Decode a gossiped view, omitting entries of the `known` views. Return None if malformed."""
     try:
         for view in known:
             rows = unknown_rows(view, rows)

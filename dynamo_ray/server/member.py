@@ -141,7 +141,7 @@ class Member:
         """Called every `tick_s` seconds, for periodic work."""
 
     def on_view(self, ring_changed: bool) -> None:
-        """Called when the view has changed. `ring_changed` is True if the ring changed too."""
+        """Called when the membership view changes. `ring_changed` is True if the ring did too."""
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         """Called when a gossip exchange with `node` has finished.
@@ -150,7 +150,7 @@ class Member:
         """
 
     def status(self) -> dict[str, Any]:
-        """Return the summary, and what this member has heard from each node."""
+        """Return this server's full status, including its heartbeat statistics for each node."""
         now, silence_of = runtime.monotonic(), self.detector.silence_of
         return {
             **self.summary(),
@@ -159,7 +159,7 @@ class Member:
         }
 
     def summary(self) -> dict[str, Any]:
-        """Return the part of the status that does not grow with the number of healthy nodes."""
+        """Return this server's status without per-node details, which grow with the cluster."""
         now, silence_s = runtime.monotonic(), self.detector.silence_s
         suspected = sorted(self.detector.suspected)
         return {

@@ -1,4 +1,4 @@
-"""A member's replies to the clients' periodic requests for the view."""
+"""Builds a server's replies to clients that poll for the cluster's membership view."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DIGEST_BYTES = 16
 
 
 class ViewReplies:
-    """Sends the view only to clients that lack it, and caches the rows of one view."""
+    """Caches the encoded membership view, and sends it only to clients whose copy is outdated."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._config_json = json.dumps(config.to_dict())
@@ -23,7 +23,7 @@ class ViewReplies:
         self._rows: list[Any] = []
 
     def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
-        """Return the fields of VIEWED. `buckets` holds the gossip digests of `view`."""
+        """Return the view and config, or () if the client has them. `buckets` are view digests."""
         digest = blake2b(self._config_digest + buckets, digest_size=DIGEST_BYTES).digest()
         if request and request[0] == digest:
             return ()

@@ -1,4 +1,4 @@
-"""Registers the add-ons' clients and plans with the simulator."""
+"""Registers the workloads of the add-ons (Redis, CRDTs, `first_seen`) with the simulator."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PLANS: dict[str, Callable[[World], Plan]] = {
 
 
 class AddOnWorkload(Protocol):
-    """An add-on's clients and checkers. It does nothing if the plan has no such clients."""
+    """The simulated clients and checkers of an add-on such as Redis. Idle if a run has none."""
 
     @property
     def clients(self) -> Sequence[Worker]: ...
@@ -50,7 +50,7 @@ class AddOns:
         self.all = self.on_exact_keys + self.on_ordinary_keys
 
     def configured(self) -> AbstractContextManager[None]:
-        """Apply the plan's values for the add-ons' constants."""
+        """Return a context in which the add-ons use this simulated run's tuning constants."""
         return shared_plan.planned_policy(self._cluster.plan)
 
     def counts(self) -> SharedCounts:

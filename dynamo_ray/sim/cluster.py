@@ -47,7 +47,7 @@ class SimCluster(Hosts):
             host.witness = Witness(host)
 
     def add_node(self, member: Member, view: View) -> NodeHost:
-        """Start a node that the plan did not foresee."""
+        """Create and start an additional node in the middle of a simulated run."""
         self._add_computer(member.name)
         host = NodeHost(self, member, False)
         host.witness = Witness(host)
@@ -128,7 +128,7 @@ class SimCluster(Hosts):
         return self.preference_list(key)[: self.plan.n]
 
     def preference_list(self, key: bytes) -> tuple[str, ...]:
-        """Return a key's preference list as node names: the owners, then the possible stand-ins."""
+        """Return a key's preference list as node names: the owners, then the fallback nodes."""
         view = self.view() if self.plan.changes else View()
         ring = placed(self.config, view).ring
         preference = ring.preference(partition_of(key, self.plan.partitions))
@@ -158,13 +158,13 @@ class SimCluster(Hosts):
         return self.operator.is_done and self.upgrade.is_done
 
     def has_votes(self) -> bool:
-        """Return whether every owner has the voting history that it needs to serve exact keys."""
+        """Return whether all replicas have recovered the Paxos state that can be recovered."""
         # Partitions in which a majority of the owners lost their votes are ignored, because they
         # cannot recover without an operator.
         return self._recovering().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
-        """Run `repair accept-loss` at every node, so exact keys with lost votes work again."""
+        """Run `repair accept-loss` at every node, to unblock keys whose Paxos state was lost."""
         for node in self.nodes:
             if node.is_serving and not node.ended and node.node.exact is not None:
                 node.call_inside(node.node.exact.accept_loss, range(self.plan.partitions))

@@ -263,7 +263,7 @@ class NodeHost(Host):
             self.world.after(LEAVE_S, None, self.stop)
 
     def leave(self) -> None:
-        """Set the node's weight to 0, so that it gives up all its slots. This is idempotent."""
+        """Set the node's weight to 0, so that it gives up all its partitions. Idempotent."""
         self.weight = 0.0
         server = self.server
         if self.has_record and server is not None and server.record is not None:
@@ -356,7 +356,7 @@ class NodeHost(Host):
 
     @property
     def has_lost_votes(self) -> bool:
-        """True if this node's votes on exact keys may be missing."""
+        """True if this node's Paxos votes on linearizable keys may be missing."""
         had_slots = self.weight > 0 or (self.has_started and bool(self.replica.owned))
         return self.was_damaged or self.is_zombie or self.joined_early or (self.ended and had_slots)
 
@@ -372,7 +372,7 @@ class NodeHost(Host):
 
     @property
     def is_drained(self) -> bool:
-        """True if a leaving node has handed over all its slots and copies, so it can be removed."""
+        """True if a leaving node has transferred all its data and hints, so it can be removed."""
         if not self.has_record or self.is_busy or self.weight:
             return False
         return not (self.replica.owned or self.replica.hints or self.node.strays)

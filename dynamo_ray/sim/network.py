@@ -56,7 +56,7 @@ class Watcher(Protocol):
         """Called when a process reads a message, before it handles the message."""
 
     def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
-        """Called before a process passes a chunk of input to its inline server."""
+        """Called before a process passes received bytes directly to its C fast path."""
 
 
 class WatchedNetwork(Network):
@@ -124,7 +124,7 @@ def decode_mint(payload: memoryview) -> Mint | None:
 
 
 def mints_in(chunk: bytes) -> list[Mint]:
-    """Return the mints in the whole frames of `chunk`, or [] if it does not begin with a frame."""
+    """Decode the put requests in the received bytes `chunk`. Return [] if it starts mid-frame."""
     try:
         frames = FrameReader().feed(chunk)
     except FrameError:

@@ -72,9 +72,9 @@ class Plan:
     """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
     inline_serving: bool = False
-    """If True, C code also serves requests between callbacks (native/loop/inline_server.h)."""
+    """If True, C code serves requests straight from the sockets, bypassing asyncio callbacks."""
     embedded: int = 0
-    """How many clients of each type (ordinary, exact, prefix) coordinate their own requests."""
+    """The number of clients in each workload that coordinate their own requests (Dynamo §6.4)."""
     hint_bytes: int = 1024 * 1024 * 1024
     sibling_bytes: int = 8 * 1024 * 1024
     heartbeat_s: float = 0.1
@@ -91,28 +91,28 @@ class Plan:
     exact_keys: int = 1
     exact_ttl_share: float = 0.0
     tombstone_ms: int = ID_RETENTION_MS
-    """How long owners keep the tombstone of an exact key. Few runs last as long as the default."""
+    """The retention of a linearizable key's tombstone. The default outlasts most runs."""
     prefix_clients: int = 0
     release: int = LATEST
     redis_clients: int = 0
-    """How many Redis clients use the exact keys."""
+    """The number of simulated Redis clients. They use the run's linearizable keys."""
     shared_clients: int = 0
     shared_kinds: tuple[str, ...] = ("set",)
-    """The type of each shared value: set, dict or flag. Most calls use the first."""
+    """The type of each CRDT in the run: set, dict or flag. Most calls use the first CRDT."""
     burst_share: float = 0.0
-    """How often a client of shared values makes several calls at once, which it can combine."""
+    """The probability that a CRDT client makes several calls at once, which it can batch."""
     siblings: int = Limits().siblings
     compaction_period: int | None = None
     small_bytes: int | None = None
     first_seen_clients: int = 0
     first_seen_damage: bool = False
-    """If True, a client deletes or garbles one of the exact keys of a `first_seen` set."""
+    """If True, a client deletes or corrupts a key that stores a `first_seen` deduplication set."""
     spread: bool = False
-    """If True, each node has a machine, and the coordinators say beside which node they run."""
+    """If True, each node has its own machine, and each coordinator runs on one of these."""
     busy_rate: int = BUSY_RATE
-    """The load at which clients route by key. Few simulated clients reach the default."""
+    """The request rate above which a client picks a coordinator near the key's replicas."""
     follows: bool = False
-    """If True, each node has a machine, and the cluster follows those of sim/ray.py."""
+    """If True, nodes are added and removed as simulated Ray machines come and go (sim/ray.py)."""
 
     @property
     def changes(self) -> bool:

@@ -28,7 +28,7 @@ POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
 
 
 class SimRay:
-    """`stall_share` is how often a leader stalls between two steps until another may lead."""
+    """Simulated Ray machines. `stall_share` is the chance that the leading coordinator stalls."""
 
     def __init__(self, cluster: SimCluster, stall_share: float = 0.0) -> None:
         self.cluster, self.stall_share = cluster, stall_share
@@ -47,7 +47,7 @@ class SimRay:
 
     @property
     def is_acting(self) -> bool:
-        """True while a coordinator, even a former leader, is about to perform an effect."""
+        """True while any coordinator has decided on a membership change but not yet applied it."""
         return bool(self._acting)
 
     # ---- machines
@@ -71,7 +71,7 @@ class SimRay:
             host.start_again()
 
     def split(self, machines: Collection[str], from_head: bool = True) -> Callable[[], None]:
-        """Cut `machines` off from the others, but not from clients. Return the undo function."""
+        """Partition `machines` from all other machines, not from clients. Return an undo call."""
         self._splits.append((machines, from_head))
         self._update_cuts()
 
@@ -118,7 +118,7 @@ class SimRay:
         self.cluster.world.after(pause_s, None, self._advance, host, host.runs, loop)
 
     def _loop(self, host: Host) -> Iterator[float]:
-        """Run a coordinator's rounds, and yield the seconds that pass between their steps."""
+        """Run a coordinator's loop that adds and removes nodes. Yield each pause in seconds."""
         follower, world = Follower(host.name, LEADER_TIMEOUT_S), self.cluster.world
         while True:
             self._acting.discard(host.name)

@@ -305,12 +305,12 @@ def run_seed(
 
 
 def run_shared_seed(seed: int, **changes: Any) -> Result:
-    """Run the seed's cluster and faults with clients of shared values only. See `run_seed`."""
+    """Simulate one seed with CRDT clients only. `changes` overrides the run's parameters."""
     return run_seed(seed, PLANS["shared"](World(seed)), **changes)
 
 
 def run_first_seen_seed(seed: int, **changes: Any) -> Result:
-    """Run the seed's cluster and faults with clients of `first_seen`. See `run_seed`."""
+    """Simulate one seed with deduplicating (`first_seen`) clients. `changes` alters the plan."""
     return run_seed(seed, PLANS["first_seen"](World(seed)), **changes)
 
 

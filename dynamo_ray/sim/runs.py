@@ -1,4 +1,4 @@
-"""The simulator's workloads by name. Each runs one seed's cluster and faults with its clients."""
+"""Maps the name of each simulator workload to the function that runs it for one seed."""
 
 from __future__ import annotations
 

@@ -94,7 +94,9 @@ def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str)
     run(scenario())
 
 
-def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path) -> None:
+def test_explicit_timeout_includes_client_side_queueing_but_the_default_does_not(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         settings = settings_from({"times": {"timeout_s": 0.5}})
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
@@ -128,7 +130,9 @@ def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path
     run(scenario())
 
 
-def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> None:
+def test_request_with_a_short_timeout_gets_an_overload_error_while_queues_are_full(
+    tmp_path: Path,
+) -> None:
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -148,7 +152,7 @@ def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
+def test_put_is_not_started_while_send_queues_lack_room_for_its_replication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New values must not fill the send queues, or minted puts could not reach their quorum."""

@@ -130,7 +130,7 @@ def test_former_owner_deletes_data_of_partitions_it_gave_away(tmp_path: Path) ->
     run(main())
 
 
-def test_new_owners_reach_all_members_without_gossip_digests(
+def test_ownership_changes_are_pushed_to_all_members_without_periodic_gossip(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New owners are pushed to all members, so that no request goes to a former owner.
@@ -186,7 +186,7 @@ def test_a_dead_node_is_replaced_under_load(tmp_path: Path) -> None:
     run(main())
 
 
-def test_slot_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path) -> None:
+def test_partition_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path) -> None:
     """A transfer requests its own fsync, because the partition refuses writes until then."""
 
     async def main() -> None:
@@ -271,7 +271,7 @@ class Source:
         self.answers.append(answer)
 
 
-def test_late_transfer_commit_does_not_skip_a_replacements_rebuild(
+def test_replacement_node_still_rebuilds_a_partition_whose_transfer_commits_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that replaces a transfer's source must still rebuild after its late commit.
@@ -377,7 +377,7 @@ def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
     run(main())
 
 
-def test_source_announces_new_owners_without_forwarding(
+def test_source_of_a_transfer_announces_the_new_owner_directly_to_all_coordinators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:

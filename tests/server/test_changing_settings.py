@@ -78,7 +78,7 @@ def test_members_with_different_settings_serve_and_clients_learn_the_change(tmp_
 
 
 @pytest.mark.extended
-def test_values_above_a_lowered_limit_are_read_rebuilt_and_deleted(tmp_path):
+def test_values_above_a_lowered_size_limit_can_still_be_read_rebuilt_and_deleted(tmp_path):
     async def scenario():
         settings = Settings(partitions=2, durability="memory", limits=Limits(value_bytes=9000))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:

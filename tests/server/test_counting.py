@@ -52,7 +52,7 @@ def test_read_repair_is_counted(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
+def test_metric_counts_retried_puts_that_a_node_deduplicated(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             for _ in range(2):
@@ -66,7 +66,9 @@ def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_speculative_mint_for_a_slow_node_is_counted(tmp_path: Path) -> None:
+def test_metric_counts_puts_resent_to_another_node_because_the_first_was_slow(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         patient = Settings(times=Times(suspect_s=3.0))  # so the node is slow but not suspected
         async with Loopback(tmp_path, coordinators=1, settings=patient) as cluster:

@@ -13,7 +13,9 @@ from tests.support.loopback import Loopback, run, until
 REPLACED, DELETED = merge(replaced_by(SECOND), FIRST), merge(replaced_by(SECOND, None), FIRST)
 
 
-def test_no_read_returns_the_duplicate_of_an_overwritten_put(tmp_path: Path) -> None:
+def test_overwritten_put_that_a_retry_applied_twice_never_reappears_in_a_read(
+    tmp_path: Path,
+) -> None:
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

@@ -63,7 +63,9 @@ async def more(done: Counter[str]) -> None:
 
 
 @pytest.mark.extended
-def test_each_addition_counts_once_while_members_are_lost(tmp_path: Path) -> None:
+def test_each_linearizable_increment_is_applied_once_while_members_are_killed(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()

@@ -15,7 +15,9 @@ from tests.client.exact.exact_owner import install, without_quorum_reads
 from tests.support.loopback import Loopback, run, until
 
 
-def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path) -> None:
+def test_linearizable_operation_is_retried_at_the_next_replica_if_the_first_hangs(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             registers = install(cluster)
@@ -33,7 +35,9 @@ def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path)
     run(scenario())
 
 
-def test_exact_add_counts_once_if_its_coordinator_is_killed(tmp_path: Path) -> None:
+def test_linearizable_increment_is_applied_once_if_its_coordinator_is_killed(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             registers = install(cluster)
@@ -52,7 +56,7 @@ def test_exact_add_counts_once_if_its_coordinator_is_killed(tmp_path: Path) -> N
     run(scenario())
 
 
-def test_stopping_coordinator_finishes_exact_operations_in_flight(tmp_path: Path) -> None:
+def test_stopping_coordinator_finishes_linearizable_operations_in_flight(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             registers = install(cluster)
@@ -67,7 +71,7 @@ def test_stopping_coordinator_finishes_exact_operations_in_flight(tmp_path: Path
     run(scenario())
 
 
-def test_exact_operations_are_refused_quickly_without_owners(tmp_path: Path) -> None:
+def test_linearizable_operations_fail_quickly_if_all_replicas_are_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
@@ -81,7 +85,7 @@ def test_exact_operations_are_refused_quickly_without_owners(tmp_path: Path) -> 
     run(scenario())
 
 
-def test_exact_get_in_older_cluster_raises_bad_request(
+def test_linearizable_get_raises_bad_request_in_a_cluster_of_an_old_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def older(kind: int, fields: list[object]) -> object:
@@ -100,7 +104,7 @@ def test_exact_get_in_older_cluster_raises_bad_request(
     run(scenario())
 
 
-def test_exact_write_succeeds_as_soon_as_the_owners_are_connected(tmp_path: Path) -> None:
+def test_linearizable_write_succeeds_as_soon_as_the_replicas_are_connected(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = Settings(times=Times(tick_s=0.5))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:

@@ -229,7 +229,9 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
     run(scenario())
 
 
-def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
+def test_resumed_node_does_not_reapply_puts_that_other_nodes_completed_while_it_hung(
+    tmp_path: Path,
+) -> None:
     """A mint that waited in a hung node's socket must not return as a sibling of newer values."""
     settings = settings_from({"times": {"suspect_s": 3.0}})
 

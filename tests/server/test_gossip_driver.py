@@ -98,12 +98,12 @@ def test_closed_member_drops_its_queued_gossip(member: Member) -> None:
 
 
 @pytest.mark.parametrize("slots", [7, [[]], [[[], 1, NODE]], [[5, 1, b"short"]]])
-def test_malformed_rows_are_refused(member: Member, slots: Any) -> None:
+def test_gossip_with_malformed_membership_entries_is_refused(member: Member, slots: Any) -> None:
     member.driver.handle(member, 1, NEWS, [[[], slots, [], []]])
     assert member.replies == [(Refused.KIND, [0])]
 
 
-def test_only_gossip_rows_that_are_already_known_are_skipped() -> None:
+def test_gossip_decoding_skips_known_entries_and_keeps_new_ones() -> None:
     request = TransferRequest(0, b"1", NODE)
     held = View({}, dict.fromkeys((0, 1), Slot(1, NODE)), dict.fromkeys((2, 3), request))
     new = View({}, {1: Slot(2, NODE)}, {3: request._replace(stamp=b"2")})

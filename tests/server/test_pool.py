@@ -153,7 +153,7 @@ def test_stopping_coordinator_waits_no_longer_than_its_timeout(
     run(scenario())
 
 
-def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> None:
+def test_clients_avoid_a_coordinator_that_refuses_every_request(tmp_path: Path) -> None:
     """Clients avoid a coordinator that refuses everything, although it always looks idle."""
 
     async def scenario() -> None:
@@ -170,7 +170,9 @@ def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> N
     run(scenario())
 
 
-def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) -> None:
+def test_new_coordinator_overrides_the_removal_record_of_an_earlier_one_of_its_name(
+    tmp_path: Path,
+) -> None:
     """A coordinator overrides the removal of an earlier run, but obeys that of its current run."""
 
     async def scenario() -> None:
@@ -207,7 +209,7 @@ class FakeChannel:
         pass
 
 
-def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
+def test_client_ranks_coordinators_by_load_with_unhealthy_ones_last() -> None:
     a, b = FakeChannel(), FakeChannel()
     channels = Channels({"a": a, "b": b}, None, 0)
     assert [channels.ordered()[0] for _ in range(4)] == [b, a, b, a]
@@ -225,7 +227,7 @@ def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
     assert channels.ordered() == [b, a]
 
 
-def test_channel_of_removed_coordinator_closes_after_last_answer(tmp_path: Path) -> None:
+def test_connection_to_a_removed_coordinator_closes_after_its_last_reply(tmp_path: Path) -> None:
     from tests.core.membership.test_pool import NOW_MS, record
 
     view = View().with_records([record("c1"), record("c2")])

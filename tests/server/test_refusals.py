@@ -62,7 +62,7 @@ async def refusal(connection: Any, kind: int, fields: Any) -> Code:
     return Code(answer[0])
 
 
-def test_node_refuses_client_requests_except_partition_pages(tmp_path: Path) -> None:
+def test_node_refuses_client_requests_except_listings_of_a_partition(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             owner = cluster.owners_of(KEY)[0]
@@ -131,7 +131,7 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_request_with_another_epoch_is_refused(tmp_path: Path) -> None:
+def test_request_based_on_another_ring_version_is_refused(tmp_path: Path) -> None:
     """A node refuses a request that assumes other owners, and stores nothing (rule same-ring)."""
 
     async def scenario() -> None:
@@ -209,7 +209,7 @@ async def send_raw(address: tuple[str, int], data: bytes) -> bytes:
         writer.close()
 
 
-def test_garbage_closes_only_its_own_connection(tmp_path: Path) -> None:
+def test_invalid_bytes_close_only_the_connection_that_sent_them(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
@@ -310,7 +310,9 @@ def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -
 
 
 @pytest.mark.extended
-def test_client_that_meets_busy_members_tries_again(tmp_path: Path) -> None:
+def test_client_retries_connecting_while_coordinators_are_at_their_connection_limit(
+    tmp_path: Path,
+) -> None:
     """A member at its connection limit refuses the client, which is not an authentication error."""
 
     async def scenario() -> None:

@@ -120,7 +120,7 @@ def test_stopping_node_answers_and_persists_accepted_puts(
     run(scenario())
 
 
-def test_stopping_node_loses_no_put_if_each_append_begins_a_segment(
+def test_stopping_node_loses_no_put_even_if_each_append_starts_a_new_log_file(
     tmp_path: Path, disk: SlowDisk
 ) -> None:
     async def scenario() -> None:
@@ -155,7 +155,7 @@ def test_put_to_a_stopping_node_is_refused_and_not_applied(tmp_path: Path, disk:
 
 
 @pytest.mark.parametrize("is_full_to_the_end", [True, False])
-def test_unlogged_put_is_written_at_stop_or_its_partition_doubted(
+def test_stopping_node_logs_an_unlogged_put_or_flags_its_partition_as_incomplete(
     tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch, is_full_to_the_end: bool
 ) -> None:
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 60.0)  # no retry before the stop

@@ -44,7 +44,7 @@ def level(host) -> int:
     return identity.load(host.last.storage.store._disk).level
 
 
-def test_memory_follows_the_live_keys_while_a_node_is_down() -> None:
+def test_memory_of_deleted_keys_is_freed_even_while_a_node_is_down() -> None:
     with Run(1, CACHE, ()) as run:
         run.begin()
         *up, down = run.cluster.nodes

@@ -73,28 +73,28 @@ def _drifts(initial: float, values: list[float]) -> bool:
 @pytest.mark.parametrize(
     "values", [[1e-3, 1e-7], [2.5e-323, 2.5e-323], [0.0, 0.0], [inf, inf], [nan, nan]]
 )
-def test_estimate_that_drifts_or_saturates_is_detected(values):
+def test_drift_check_detects_a_float_that_decays_to_zero_or_overflows(values):
     assert _drifts(1.0, values)
 
 
-def test_slow_leak_with_a_flat_day_is_detected():
+def test_leak_check_detects_steady_growth_despite_one_day_without_growth():
     assert _grows([1000, 1100, 1100, 1200, 1300])
     assert not _grows([1000, 1100, 1000, 1100, 1100])
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_nothing_grows_or_drifts_in_a_week():
+def test_no_memory_leaks_and_no_estimate_drifts_in_a_simulated_week():
     assert problems_of(live_through(WEEK)) == []
 
 
 @pytest.mark.extended
-def test_nothing_grows_or_drifts_in_six_short_days():
+def test_no_memory_leaks_and_no_estimate_drifts_in_six_shortened_simulated_days():
     assert problems_of(live_through(SHORT_WEEK)) == []
 
 
 @pytest.mark.extended
-def test_leak_unreaped_keys_and_drifting_estimate_are_reported(monkeypatch):
+def test_long_run_reports_an_injected_leak_uncollected_keys_and_a_drifting_estimate(monkeypatch):
     on_tick = CoordinatorServer.on_tick
 
     def decay(server):

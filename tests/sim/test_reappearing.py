@@ -48,32 +48,32 @@ class Split:
 BOTH_VISIBLE = Split().states["b"]
 
 
-def test_duplicate_may_be_visible_while_no_node_can_recognise_it() -> None:
+def test_checker_allows_a_duplicate_of_an_overwritten_put_that_no_node_can_recognise() -> None:
     # If a had minted another put, b would have got the same bytes, and hiding would lose a write.
     assert Split(put_at_a=OTHER).states["b"] == BOTH_VISIBLE
     assert Split().allows(BOTH_VISIBLE)
 
 
-def test_duplicate_must_be_hidden_once_a_node_has_had_both_versions() -> None:
+def test_checker_reports_a_visible_duplicate_put_once_a_node_has_seen_both_copies() -> None:
     split = Split()
     split.log("a", BOTH_VISIBLE)
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_duplicate_must_be_hidden_once_the_overwritten_version_arrives() -> None:
+def test_checker_reports_a_visible_duplicate_put_once_its_overwritten_original_arrives() -> None:
     split = Split()
     split.log("b", merge(split.states["b"], split.states["a"]))
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_duplicate_put_must_be_hidden_if_the_context_identifies_it() -> None:
+def test_checker_reports_a_visible_duplicate_put_that_the_overwrites_context_names() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_duplicate_must_be_hidden_in_the_end() -> None:
+def test_checker_reports_a_duplicate_of_an_overwritten_put_in_the_final_state() -> None:
     split = Split()
     split.history.finals[KEY] = {"b": BOTH_VISIBLE}
     assert any(nothing_reappears(Oracle(split.history)))

@@ -1041,12 +1041,12 @@ STORIES = (
 
 
 @pytest.mark.parametrize("scenario", STORIES, ids=lambda scenario: scenario.name)
-def test_past_failure_does_not_recur(scenario: Story) -> None:
+def test_simulations_that_once_found_bugs_now_pass(scenario: Story) -> None:
     result = run_seed(scenario.seed, scenario.plan, scenario.schedule)
     assert result.ok, f"{scenario.scenario}\n{result.report()}"
 
 
-def test_retry_is_not_acknowledged_with_a_concurrent_state() -> None:
+def test_retried_put_is_not_acknowledged_by_a_node_that_no_longer_holds_its_version() -> None:
     """A retried put ends as unknown if the stand-in's state no longer contains that put.
 
     The stand-in mints, hands off and deletes the key, and then receives a concurrent version. It
@@ -1086,7 +1086,7 @@ def _replica(name: bytes, settings: Settings) -> Replica:
     return replica
 
 
-def test_failed_fsync_during_recovery_breaks_no_rule() -> None:
+def test_failed_fsync_during_recovery_violates_no_invariant() -> None:
     """The disk fails at various moments of the node's recovery, and the next fsync reports it."""
     plan, crash = replace(DISKS, sync_us=5 * MS), Fault("crash", "n1", 300 * MS, 100 * MS)
     for at_ms in range(400, 440, 4):

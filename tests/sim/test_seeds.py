@@ -34,7 +34,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.timeout(0)
-def test_every_seed_keeps_every_rule(seeds: range) -> None:
+def test_random_simulations_violate_no_invariant(seeds: range) -> None:
     """Every seed passes, is deterministic under any hash seed, and acknowledges most writes.
 
     These checks share one test because they use the same runs, which are the slowest of the suite.
@@ -80,7 +80,7 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 @pytest.mark.parametrize("inline_serving", [False, True])
-def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
+def test_checkers_observe_the_siblings_log_records_and_hints_that_the_c_code_writes(
     monkeypatch: pytest.MonkeyPatch, inline_serving: bool
 ) -> None:
     seen, submit = Counter[str](), Witness.on_submit
@@ -110,7 +110,7 @@ def test_gracefully_stopped_members_recover_complete_logs() -> None:
         assert result.ok, result.report()
 
 
-def test_old_module_name_still_runs_seeds_with_chosen_faults() -> None:
+def test_run_seed_still_works_under_its_old_module_path() -> None:
     from dynamo_ray.virtual.run import run_seed as by_old_name
 
     result = by_old_name(7, faults=["stop", "power"])
@@ -119,7 +119,7 @@ def test_old_module_name_still_runs_seeds_with_chosen_faults() -> None:
     assert kinds and kinds <= {"stop", "power"}
 
 
-def test_an_error_in_a_client_fails_its_seed(monkeypatch) -> None:
+def test_exception_in_a_simulated_client_fails_the_run(monkeypatch) -> None:
     async def broken(self, reads):
         raise RuntimeError("broken client")
 
@@ -130,7 +130,7 @@ def test_an_error_in_a_client_fails_its_seed(monkeypatch) -> None:
     assert any("RuntimeError: broken client" in text for text in result.wrong), result.wrong
 
 
-def test_an_error_in_the_simulator_fails_its_seed_and_no_other(monkeypatch, capsys) -> None:
+def test_exception_in_the_simulator_fails_only_the_seed_that_raised_it(monkeypatch, capsys) -> None:
     def run(workload, seed):
         if seed == 7:
             raise KeyError("broken engine")
@@ -174,7 +174,7 @@ def test_run_renders_a_sequence_diagram() -> None:
     assert any("ClientPut" in line for line in picture)
 
 
-def test_rules_hold_while_requests_queue_at_coordinators(
+def test_invariants_hold_while_requests_queue_at_coordinators(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Coordinators are limited to one key in flight, so nearly every request queues."""
@@ -185,7 +185,9 @@ def test_rules_hold_while_requests_queue_at_coordinators(
     assert [result.report() for result in results if not result.ok] == []
 
 
-def test_rules_hold_while_nodes_sort_keys_in_small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_hold_while_nodes_sort_keys_for_listings_in_small_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nodes sort one partition at a time, so prefix queries overlap with more writes."""
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     results = [run_seed(seed, prefix_clients=3) for seed in range(6)]

@@ -1,4 +1,4 @@
-"""Registers the services that add-ons run inside a coordinator (service.py)."""
+"""Creates the services that add-ons, such as the Redis port, run inside a coordinator."""
 
 from __future__ import annotations
 

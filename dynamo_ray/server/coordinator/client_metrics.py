@@ -41,7 +41,7 @@ _BASE_OPS = ("get", "put", "delete")
 _BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
 KEYS = "keys"  # one page of a key listing counts once, however many keys it has
 OPERATIONS = {ClientGet.KIND: "get", ClientPut.KIND: "put", ClientExact.KIND: _EXACT[Kind.GET]}
-"""The `op` label of each kind of request that the fast path serves."""
+"""The Prometheus label `op` for each kind of request that the C fast path serves."""
 _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
 
@@ -107,7 +107,7 @@ class ClientMetrics:
 
 
 def fast_path_keys(fast_path: FastPathCounts | None) -> dict[str, int]:
-    """Return the number of keys that the fast path has answered, for each `op` label."""
+    """Return the number of keys that the C fast path has served, by operation, such as "get"."""
     keys = dict.fromkeys((*_BASE_OPS, *OPERATIONS.values()), 0)
     if fast_path is not None:
         keys.update(

@@ -68,7 +68,7 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Lend the coordinator to other threads while `loop` waits, and return their connection."""
+        """Allow application threads to run requests while `loop` idles. Return their connection."""
         if self._fast_path is None or not self.connected:
             return None
         if self._inline is None:
@@ -77,7 +77,7 @@ class LocalConnection:
         return self._inline if self._fast_path.admit_callers(loop, self._inline) else None
 
     def reclaim(self) -> None:
-        """Do nothing: caller threads have left whenever the event loop runs a callback."""
+        """Do nothing, since no other thread uses this connection while the event loop is active."""
 
     # ---- called by the inline server and the client's fast path
 

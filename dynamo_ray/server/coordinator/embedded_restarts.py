@@ -51,7 +51,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
             self._watching.cancel()
 
     def follow_settings(self, on_view: Callable[[list[Any]], None]) -> None:
-        """Call `on_view` with the fields of VIEWED whenever the settings have changed."""
+        """Register a callback that gets the membership view and config after a settings change."""
         self._on_view = on_view
 
     def _use(self, channel: EmbeddedChannel) -> None:

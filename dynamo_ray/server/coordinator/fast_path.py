@@ -1,7 +1,7 @@
 """The Python side of a coordinator's fast path, which serves simple requests in C.
 
-This module supplies the C code with routes and connections. The C code handles only the normal
-case. When a route changes, or a node's reply is late or unusual, the affected requests are handed
+This module gives the C code preference lists and connections. The C code handles only the normal
+case. When the lists change, or a node's reply is late or unusual, the affected requests are handed
 over to the coordinator's state machine, which deals with slow and failed nodes.
 """
 
@@ -71,7 +71,7 @@ ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: E
 
 
 class SlowPath(Member):
-    """The parts of a coordinator's server to which the fast path reports and hands requests."""
+    """The interface through which the C fast path passes requests to the Python coordinator."""
 
     coordinator: coordination.Coordinator
     exact_requests: ExactRequests
@@ -106,7 +106,7 @@ class CoordinatorFastPath:
 
     @property
     def deletes(self) -> int:
-        """The number of deletes among the keys that `stats` counts as puts."""
+        """The number of keys deleted on the fast path. `stats()` counts them among the puts."""
         return self._compiled.deletes
 
     def stats(self) -> tuple[Any, ...]:
@@ -155,7 +155,7 @@ class CoordinatorFastPath:
     def begin(self, now: float, wall_time_ms: int) -> bool:
         """Start a batch of fast-path requests and return True. The caller must then call `end`.
 
-        Returns False, without starting a batch, while outdated routes are being discarded.
+        Returns False, without starting a batch, while outdated preference lists are discarded.
         """
         if self._is_draining:
             return False
@@ -173,14 +173,14 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Let the C code serve requests. Return the longest allowed time-out, or None to refuse."""
+        """Prepare for C code to serve requests. Return their maximum time-out in s, or None."""
         if self._is_draining:
             return None
         self._update_routes()
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Let other threads serve their own requests on `local`. Return whether that worked."""
+        """Allow application threads to run their requests over `local`. Return False if refused."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -190,7 +190,7 @@ class CoordinatorFastPath:
         return any(connections) and loop.admit_callers(local, connections, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
-        """End inline serving, given the totals of the requests that it has begun and answered."""
+        """Resume in Python after C code has served requests, and add its totals to the counters."""
         gets, puts, exact = map(InlineTotals._make, by_kind)
         self._server.coordinator.on_inline_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
@@ -200,7 +200,7 @@ class CoordinatorFastPath:
         self._restart_backlog_if_idle()
 
     def _admit_waiting(self, before: float) -> bool:
-        """Take a request from the backlog that needs Python or is older than `before`, if any."""
+        """Start one queued request that needs Python or arrived before the time `before`."""
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
             call, kind, *fields = msgpack.unpackb(waiting[1])
@@ -217,7 +217,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Admit waiting requests until one takes the fast path, which then serves the others."""
+        """Start queued requests one by one, until the C fast path resumes draining the queue."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -295,7 +295,7 @@ class CoordinatorFastPath:
         return sent
 
     def forget(self) -> None:
-        """Discard the fast path's cached routes, and pass its pending requests to the slow path.
+        """Discard the C code's cached preference lists, and finish its requests in Python.
 
         Call this whenever the ring, the connections or the set of suspected nodes changes.
         """
@@ -338,7 +338,7 @@ class CoordinatorFastPath:
             self._checking = None
 
     def update_patience(self, node: bytes) -> None:
-        """Give the C code the current time-outs for mints at `node`."""
+        """Tell the C code how long to wait for `node` to answer a put before trying another."""
         if node in self._indexes:
             self._connect(self._indexes[node])
 
@@ -383,7 +383,7 @@ class CoordinatorFastPath:
         self._compiled.connect(index, connection, start_s, late_s, inline, node in self._slow)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
-        """Encode a route for `set_routes` (native/coordinator/peers.c)."""
+        """Encode a partition's preference list for the C code (native/coordinator/peers.c)."""
         stand_ins = stand_ins_of(route)
         nodes = (*route.healthy_owners, *stand_ins)
         if not all(node in self._indexes for node in nodes):
@@ -392,7 +392,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads, given the weight that C code has computed for it."""
+    """Return how many keys a request reads, derived from its admission-control cost `weight`."""
     return 0 if kind == ClientPut.KIND else weight // KEY_COST
 
 

@@ -215,7 +215,7 @@ class CoordinatorServer(SlowPath):
         self.watches.on_suspicion()
 
     def on_view(self, ring_changed: bool) -> None:
-        """Apply a changed view. Stop accepting requests if it says this coordinator has left."""
+        """Apply a new membership view. Refuse requests if it shows this coordinator as removed."""
         self._check_level()
         if ring_changed:
             self._reset_fast_path()
@@ -239,9 +239,9 @@ class CoordinatorServer(SlowPath):
             self.placement = self.placement.learn(View().with_records([self.record]))
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
-        """Retry the requests that `node` had refused because its epoch differed from ours.
+        """Retry the requests that `node` had refused because it had another version of the ring.
 
-        Called after this coordinator has exchanged views with `node`, so the epochs should match.
+        Called after this coordinator has exchanged views with `node`, so the rings should match.
         """
         self.ordinary.on_exchanged(node)
         self.exact.on_exchanged(node)
@@ -350,7 +350,7 @@ async def open_coordinator(
     zone: str = "",
     machine: str = "",
 ) -> CoordinatorServer:
-    """Start a coordinator. `zone` and `machine` tell clients which storage nodes are beside it."""
+    """Start a coordinator. Clients use its `zone` and `machine` to find nodes that are near it."""
     me, incarnation = (
         runtime.random_bytes(8),
         wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),

@@ -15,7 +15,7 @@ Answer = Callable[[Any], None]
 
 
 class ServiceHost(Protocol):
-    """The part of a coordinator that services use."""
+    """The interface that a coordinator offers to add-on services, such as the Redis port."""
 
     leaving: bool
     listener: Listener | None
@@ -29,29 +29,29 @@ class ServiceHost(Protocol):
 
 
 class Service:
-    """The events that a coordinator passes to each service. By default they do nothing."""
+    """Base class of add-on services in a coordinator. Its event hooks do nothing by default."""
 
     def handlers(self) -> dict[type, Callable[[Any, float, Answer], None]]:
-        """Return the service's request types, each with a function like `ServiceHost.ask`."""
+        """Return a handler (request, deadline, reply callback) for each request type served."""
         return {}
 
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
         """Poll Ray for the service's settings. The coordinator's actor runs this in a thread."""
 
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
-        """Note which feature levels the storage nodes support now."""
+        """Enable or disable features, depending on what the storage nodes' releases support."""
 
     def on_tick(self, now: float) -> None:
-        """Do the periodic work."""
+        """Run the service's periodic work. `now` is the monotonic time in seconds."""
 
     async def drain(self, timeout_s: float) -> None:
-        """Finish the work in progress, before the coordinator leaves."""
+        """Finish the service's requests in progress, before the coordinator shuts down."""
 
     def stop_serving(self) -> None:
-        """Turn clients away, because the coordinator has left."""
+        """Stop accepting clients, because the coordinator has been removed from the cluster."""
 
     def close(self) -> None:
-        """End all work at once."""
+        """Shut the service down at once, without finishing its requests in progress."""
 
     def status(self) -> dict[str, Any]:
         return {}

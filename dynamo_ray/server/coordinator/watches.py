@@ -1,4 +1,4 @@
-"""Runs a coordinator's watches of exact keys (core/coordination/watches.py).
+"""Serves clients' long polls for changes of linearizable keys (core/coordination/watches.py).
 
 Polls bypass the coordinator's queues and limits, and do not count as requests in flight.
 """

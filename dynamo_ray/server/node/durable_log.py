@@ -1,4 +1,4 @@
-"""A write-ahead log with snapshots. A node has one for ordinary keys and one for exact keys.
+"""A write-ahead log with snapshots. A node has one for ordinary and one for linearizable keys.
 
 A write that fails, as on a full disk, is reported to the caller and may be retried. A failed fsync
 ends the process. The methods block; the caller decides in which thread they run.
@@ -31,7 +31,7 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class DurableLog:
-    """The log of a `store` that has been recovered with the result `found`.
+    """Appends to and fsyncs the write-ahead log of `store`. `found` is the result of its recovery.
 
     Snapshots are normally `snapshot_s` seconds apart. If recovery found damaged files, the first is
     due at once. A long log makes one due early, but no sooner than `min_gap_s` after the last.
@@ -42,7 +42,7 @@ class DurableLog:
     ) -> None:
         self.disk, self.store = disk, store
         self.appended = 0
-        """The position of the last appended record, as the state machine numbered it."""
+        """The sequence number of the last record that was appended to the log."""
         self.fsyncs = Histogram()
         self.last_fsync_s = 0.0
         self._sync_lock = runtime.Lock()
@@ -92,14 +92,14 @@ class DurableLog:
             return b""
 
     def proved(self, partitions: frozenset[int]) -> bool:
-        """Record on disk that these partitions are complete again. Return False on failure."""
+        """Record on disk that these partitions have been rebuilt. Return False on failure."""
         return try_write("the end of a rebuild", self.store.proved, partitions)
 
     def close(self, has_unlogged: bool = False) -> None:
         """Wait for a running fsync, and close the log.
 
         Pass `has_unlogged=True` if some acknowledged writes are not in the log. The node then
-        doubts its partitions at the next startup.
+        treats its partitions as possibly incomplete at the next startup.
         """
         with self._sync_lock:
             self._is_closed = True
@@ -160,7 +160,7 @@ def durably(write: Callable[..., T], *args: Any) -> T:
 
 
 def try_write(what: str, write: Callable[..., None], *args: Any) -> bool:
-    """Call `write` as `durably` does, but log a storage error and return False for it."""
+    """Call `write`. Exit on a failed fsync; log any other storage error and return False."""
     try:
         durably(write, *args)
     except StorageError as error:
@@ -173,8 +173,8 @@ def end_process(error: Exception) -> NoReturn:
     """Log `error` and exit the process. Used after a failed fsync.
 
     Continuing is unsafe, because the kernel may have dropped the unwritten data, and a second fsync
-    could still report success. After the restart, the node doubts its partitions (rule
-    proven-copies).
+    could still report success. After the restart, the node treats its partitions as possibly
+    incomplete (rule proven-copies).
     """
     text = f"{error}; the node stops now, because it cannot guarantee that data is on disk"
     _log.critical("%s", text)

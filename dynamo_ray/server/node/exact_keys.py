@@ -1,4 +1,4 @@
-"""Connects a node's state machine for exact keys to the network and the register store.
+"""Connects a node's Paxos state machine for linearizable keys to the network and the disk.
 
 Paxos is safe only if a node remembers its votes, or knows that it has lost them. So a vote is sent
 only after it has been fsynced. Before its first vote, the node also creates the marker file VOTED.
@@ -36,13 +36,13 @@ class ExactKeyDriver:
         self._has_marker = not registers.is_new
         self._is_marking = self._has_begun = False
         self._waiting: list[PersistVotes] = []
-        """Records with votes, held back until the directory has the marker that votes exist."""
+        """Log records with Paxos votes, held back until the marker file VOTED has been written."""
         self._synced = 0
         self._has_lost_view = not registers.is_new and not log.storage.had_view
         self.owner: ExactOwner | None = None
-        """The state machine for exact keys, or None until this node starts voting."""
+        """The Paxos state machine for linearizable keys, or None until this node starts voting."""
         self.blocks_view_save = False
-        """True if saving the view must wait until a loss of votes has been recorded on disk."""
+        """True if the membership view may not be saved until a loss of Paxos votes is on disk."""
 
     def begin(self, incarnation: bytes) -> None:
         member, registers = self._member, self._registers
@@ -70,7 +70,7 @@ class ExactKeyDriver:
             self._ensure_marker()
 
     def page(self, requester: Any, request: Copy) -> list[Reply]:
-        """Answer a request to copy a partition's exact keys with one page of registers.
+        """Answer a request for a partition's linearizable keys with one page of their Paxos state.
 
         Returns the effect that sends the page to `requester`.
         """

@@ -90,7 +90,7 @@ class NodeFastPath:
         inline.bind(self._compiled.path, self, -1)
 
     def lend(self) -> Serving:
-        """Let the C code serve requests, and return which of them it may answer."""
+        """Prepare for C code to serve requests, and return which kinds it may answer."""
         # The inline server reads the clocks itself.
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
@@ -107,14 +107,14 @@ class NodeFastPath:
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
     ) -> None:
-        """Record what the inline server has logged: `changes`, whose states have `logged` bytes."""
+        """Take the log back from the C code, which has appended `changes` of `logged` bytes."""
         self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
             self._log.storage.appended = self._node.on_inline_logged(changes)
             self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
-        """End inline serving. `deferred` is the connection whose last batch it could not finish."""
+        """Take over from the C code, and finish its last requests on the connection `deferred`."""
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)
         if deferred is None:

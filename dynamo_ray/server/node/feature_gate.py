@@ -17,7 +17,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
     """Keeps new features off on a storage node while an upgrade can still be rolled back.
 
     During that time the node writes only formats that the old release can read, and does not vote
-    on exact keys.
+    in Paxos for linearizable keys.
     """
 
     # The old release does not know of votes, and would lose them when it transfers a slot.

@@ -42,7 +42,7 @@ class Housekeeping:
 
     @property
     def trusted_bytes(self) -> int:
-        """How many bytes the node may log before it must check its memory and disk again."""
+        """The number of bytes that the node may log before it checks its memory and disk again."""
         return max(0, self._trusted_bytes)
 
     def on_logged(self, size: int) -> None:

@@ -62,7 +62,7 @@ class LogDriver(Writer[Persist]):
 
     @property
     def wants_sync(self) -> bool:
-        """Whether the log has records for which the state machine has seen no fsync."""
+        """True if the log has records that are not yet known to be fsynced."""
         return self.node.synced < self.storage.appended
 
     def sync(self) -> None:
@@ -89,7 +89,7 @@ class LogDriver(Writer[Persist]):
             await asyncio.wait([self._syncing])
 
     async def clear_doubt(self, partitions: frozenset[int]) -> None:
-        """Let these rebuilt partitions count for read quorums again, once that is on disk."""
+        """Record on disk that these partitions are rebuilt, so they count for read quorums."""
 
         def still_to_prove() -> frozenset[int]:
             # Exclude partitions that this node has inherited in the meantime.

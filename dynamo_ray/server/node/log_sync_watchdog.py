@@ -3,7 +3,7 @@
 `ray stop` and Kubernetes kill Ray's actors without giving them time to close files. The watchdog
 notices the node's exit through a pipe, fsyncs the log, and records that the log is complete.
 Without that record, a node that restarts on another machine could not tell whether unsynced writes
-were lost, and would have to doubt its partitions.
+were lost, and would have to treat its partitions as possibly incomplete.
 
 The watchdog runs outside Ray and ignores termination signals. It is not a child of the node,
 because a Ray worker that loses its raylet kills its children.

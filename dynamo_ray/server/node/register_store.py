@@ -1,4 +1,4 @@
-"""Stores a node's registers of exact keys, in the subdirectory `exact/` of its data directory.
+"""Stores a node's Paxos registers for linearizable keys, in the subdirectory `exact/`.
 
 Paxos is safe only if a node remembers its votes. So a vote is always fsynced before it is sent,
 whatever the cluster's durability level. Concurrent votes share one append and one fsync. If
@@ -48,7 +48,7 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class RegisterStore:
-    """The durable store of one node's exact-key registers, recovered from disk on construction.
+    """The durable store of one node's Paxos registers, recovered from disk on construction.
 
     The caller sets the callbacks `on_synced` and `on_failed` to learn the outcome of appends. If
     the disk is too full to create the store's directory, construction still succeeds, but appends
@@ -72,7 +72,7 @@ class RegisterStore:
         self.is_new = not has_begun
         self._lacks_marker = has_begun and not has_voted(home)
         self.doubted = frozenset() if self.is_new else found.doubted
-        """The partitions for which this node may have lost votes, for example to disk damage."""
+        """The partitions for which this node may have lost Paxos votes, as by disk damage."""
         mark_doubted(self.maps, self.doubted)
         self.on_synced: Callable[[int], None] = lambda position: None
         """Called with a log position once all records up to that position are fsynced."""
@@ -95,7 +95,7 @@ class RegisterStore:
         self._renew()
 
     def begin(self) -> None:
-        """Create the marker file VOTED, which records that this node has begun to vote.
+        """Create the marker file VOTED, which records that this node takes part in Paxos.
 
         Call this before the first vote, once all queued records are fsynced. Raises
         WriteFailedError if the disk is full.
@@ -108,7 +108,7 @@ class RegisterStore:
         durably(mark_voted, self._home)
 
     async def begin_queued(self) -> bool:
-        """Wait for all queued writes, and then record on disk that this node has begun to vote.
+        """Wait for all queued writes, and then record on disk that this node takes part in Paxos.
 
         Returns False if the store is closed. Raises WriteFailedError if the disk is full.
         """
@@ -130,7 +130,7 @@ class RegisterStore:
         self._writer.write_soon()
 
     def on_tick(self) -> None:
-        """Take the periodic snapshot even if no writes follow, to free removed keys' space."""
+        """Take a snapshot if one is overdue, so an idle node frees deleted keys' disk space."""
         if self.log is not None and self.log.is_snapshot_overdue:
             self._maybe_snapshot()
 
@@ -246,7 +246,7 @@ class RegisterStore:
 
 
 def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:
-    """Open and recover a node's store of exact-key registers. Raises StorageError on failure.
+    """Open and recover a node's store of Paxos registers. Raises StorageError on failure.
 
     Call `open_storage` first, because that locks the data directory and detects a lost disk.
     """

@@ -32,7 +32,7 @@ NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
 
 
 def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
-    """Return a refusal unless this sender may send this kind, with a deadline and an epoch."""
+    """Return a refusal if the sender may not make this request or its header is bad, else None."""
     if connection.role != PEER and kind not in _READ_ONLY:
         return Refused(
             Code.FORBIDDEN,
@@ -51,7 +51,7 @@ def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | N
 def parse_listing(
     kind: int, fields: list[Any], partitions: int
 ) -> tuple[Copy | CopyWithin | Scan | Refused, bytes | None]:
-    """Return a request for a page of a partition's keys, or a refusal, and the sender's epoch."""
+    """Parse a request to list a partition. Return (request or refusal, sender's ring version)."""
     prefix = b""
     if kind == COPY and len(fields) == 4:
         *fields, prefix = fields

@@ -237,7 +237,7 @@ class NodeServer(Member):
     # ---- incarnations and views
 
     def renew(self) -> None:
-        """Start a new incarnation after a failed log append, retrying while the disk is full."""
+        """Save a new node incarnation id after a failed append, retrying while the disk is full."""
         if not self._renewing:
             self._renewing = True
             self.spawn(self._retry_renew())

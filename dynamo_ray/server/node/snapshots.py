@@ -47,7 +47,7 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotTask:
-    """Writes one snapshot of `held` in the background, while `writer` keeps appending to `log`.
+    """Writes a snapshot of the data `held` in the background, while `writer` appends to `log`.
 
     `truncate` deletes the log segments that the snapshot covers. While `is_tight()` reports that
     disk space is low, the snapshot is written without pauses.

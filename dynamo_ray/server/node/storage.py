@@ -89,7 +89,7 @@ class NodeStorage(DurableLog):
     def passing_incarnation(self, now_ms: int) -> bytes:
         """Return a temporary incarnation id for a node whose disk is too full to save a new one.
 
-        With this id the node can serve reads, but it must not mint. Returns b"" on a disk error.
+        With this id the node can serve reads, but cannot create versions. Returns b"" on an error.
         """
         try:
             return durably(self.store.passing_incarnation, now_ms, runtime.random_bytes(8))

@@ -1,4 +1,4 @@
-"""The history of a simulated run: client operations, and the mints and log records of the nodes."""
+"""The history of a simulated run: client operations, and the versions that nodes create and log."""
 
 from __future__ import annotations
 
@@ -163,10 +163,10 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> MintEvent | None:
-        """Record the version that `node` minted for a put at time `at`, and return the record.
+        """Record the version that `node` created for a put at time `at`, and return the record.
 
         `before` and `after` are the node's states of `key` before and after the put. Returns None
-        if the put minted nothing, or if the mint is invalid.
+        if the put created no version, or an invalid one.
         """
         if after is None or after == before:
             return None
@@ -268,7 +268,7 @@ class History:
         return has_forgotten
 
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
-        """Return clocks that cover the writes of `key` that are not lost while `states` exist.
+        """Return vector clocks that cover all surviving writes of `key`, given its `states`.
 
         A write that was removed with its deleted key needs no copy. A write that was pruned from
         the clock lasts as long as the versions that replaced it.
@@ -314,7 +314,7 @@ class History:
             del self.known_at[where]
 
     def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
-        """Forget that `node` logged the writes that a power loss took before they were fsynced.
+        """Update the record of which writes `node` has logged, after it lost unsynced data.
 
         `kept` has the node's states by key, as they were last fsynced and as they were recovered.
         """
@@ -337,9 +337,9 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that a mint replaced exactly the versions that its put was meant to replace.
+        """Check that a new version replaced exactly the versions that its put was meant to.
 
-        `seen` is the key's state before the mint (rule put-modes).
+        `seen` is the key's state before the put (rule put-modes).
         """
         known: set[Dot] = set()
         if minted.context is None:

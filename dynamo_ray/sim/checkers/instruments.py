@@ -143,7 +143,7 @@ def _mints(cluster: Hosts) -> dict[str, Any]:
 
 def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
-        """A fast path that reports its mints and log appends to the node's checker."""
+        """A fast path that reports its new versions and log appends to the node's checker."""
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)

@@ -1,4 +1,4 @@
-"""A linearizability checker for the history of one exact key.
+"""A linearizability checker for the history of one key.
 
 In the model, an operation takes effect at one instant between its call and its reply. If its
 outcome is unknown, it takes effect at most once, at any time after its call. A value with a TTL may
@@ -57,7 +57,7 @@ CHANGING = (Outcome.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 @value
 class Operation:
-    """An operation on an exact key, with its reply. All times must come from the same time source.
+    """An operation on a linearizable key, with its reply. All times must come from one clock.
 
     - `value` is the value to put, or the number to add.
     - `condition` is the version number that the key must have, or 0 if the key must be absent.
@@ -144,7 +144,7 @@ class _State(NamedTuple):
 
 
 def _with_version(state: _State, version: int) -> _State | None:
-    """Narrow `state` to the version number `version`. Return None if that is impossible."""
+    """Return the key's modelled `state` with its version fixed, or None on a contradiction."""
     if state.value is None or version == 0:
         return state if state.value is None and version == 0 else None
     if state.is_exact:

@@ -3,7 +3,7 @@
 The checkers know exactly which versions each put replaced:
 
 - A put with a context replaces the versions that its client had read.
-- A put without a context replaces the versions that the minting node held.
+- A put without a context replaces the versions held by the node that first applied it.
 - A put that the client flags as concurrent replaces nothing, and only adds a sibling.
 
 The *closure* of a set of versions is that set plus every version that they replace, directly or
@@ -55,7 +55,7 @@ class Verdict(NamedTuple):
 
 @dataclass(slots=True)
 class KeyOracle:
-    """The true causal history of one key: all its mints, and the dots that each mint replaced."""
+    """The true causal history of one key: all its versions, and the ones that each replaced."""
 
     mints: dict[Dot, MintEvent]
     by_write: dict[int, list[Dot]]
@@ -64,7 +64,7 @@ class KeyOracle:
     partial: bool
     reaped: list[ReapEvent]
     marked: set[bytes]
-    """Ids of the puts that some clock marks as duplicates. Clocks may drop old markers."""
+    """Ids of the retried puts that some vector clock flags as possibly applied twice."""
 
     def reaped_dots(self, until: int) -> set[Dot]:
         """Return the dots of this key's versions that were garbage-collected by the time `until`.
@@ -89,7 +89,7 @@ class KeyOracle:
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
         """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
 
-        If `whole` is True, also add the other dots of each put that a retry minted more than once.
+        If `whole` is True, also add the other dots of each put that a retry applied more than once.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -103,7 +103,7 @@ class KeyOracle:
         return found
 
     def covered(self, clock: Clock) -> set[Dot]:
-        """Return the dots of this key that `clock` has seen."""
+        """Return the ids (dots) of this key's versions that the vector clock `clock` covers."""
         found = {dot for dot in self.mints if clock.covers(dot)}
         for put_id in marked_puts(clock):
             found.update(self.by_write.get(self.by_put_id.get(put_id, -1), ()))
@@ -236,7 +236,7 @@ def _check_write_context(oracle: Oracle, write: Write, clock: Clock) -> Iterable
 
 
 def unique_dots(oracle: Oracle) -> Iterable[str]:
-    """Check that no dot is minted twice, and that no writer id is used for two keys."""
+    """Check that no version id (dot) is assigned twice, and no writer id is used for two keys."""
     dots: dict[tuple[bytes, Dot], int] = {}
     writers: dict[bytes, bytes] = {}
     for minted in oracle.history.mints:
@@ -363,7 +363,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _could_hide_at(oracle: Oracle, dot: Dot, overwrite: MintEvent) -> int:
-    """Return when a node could first tell that `overwrite` replaced the put of `dot`."""
+    """Return the time in µs at which a node could first see that `overwrite` replaced `dot`."""
     # A context names dots, not puts. If it names only another dot of the put, a node must learn
     # whose dot that was: from that dot's version, or from a mark.
     of = oracle.of(overwrite.key)

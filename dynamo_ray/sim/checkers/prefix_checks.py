@@ -148,7 +148,7 @@ class PageChecker:
 def _wrong_exact(
     page: PageRequest, history: Mapping[bytes, Sequence[ExactCall]]
 ) -> Iterator[tuple[bytes, str]]:
-    """Yield (key, error message) for each exact key that `page` wrongly lists or omits."""
+    """Yield (key, error message) for each linearizable key that `page` wrongly lists or omits."""
     assert page.done is not None
     for key in sorted({*history, *page.done.keys}):
         if not page.covers(key):

@@ -1,4 +1,4 @@
-"""Observes the internals of a simulated node, and records its mints, log writes and data losses."""
+"""Observes a simulated node, and records the versions it creates, its log writes and its losses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Witness:
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
         self.mints_in_chunk: list[Mint] = []
-        """The puts at the start of the input that the inline server is handling."""
+        """The put requests in the network input that the C fast path is handling now."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -57,7 +57,7 @@ class Witness:
         self._unlogged: set[tuple[bytes, bytes | None]] = set()
         """The (key, state) pairs that a snapshot saw at durability `memory`, logged or not.
 
-        Deltas that were logged later are applied to them, as a recovery would.
+        Incremental log records from later on are applied to them, as a recovery would.
         """
         self._has_deltas = False
         self._notes: list[str] = []  # the last recovery's warnings about the log
@@ -142,7 +142,7 @@ class Witness:
         """Record the writes that the node lost in a restart, and check that the loss was allowed.
 
         `before` maps keys to their states before the restart. A loss is allowed only if an injected
-        fault explains it (`may_forget`) and the node doubts the key's partition.
+        fault explains it (`may_forget`) and the node knows that the partition may be incomplete.
         """
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
@@ -195,13 +195,13 @@ class Witness:
         host.history.on_minted(host.name, host.now_us, *put, before, after)
 
     def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:
-        """Record the puts of a request that has made the last of the fast path's changes."""
+        """Record the versions that the C fast path has just created for the put request `mint`."""
         rows = list(zip(changes.before, changes.after, strict=True))[-len(mint.keys) :]
         for row, (before, after) in enumerate(rows):
             self.record_mint(mint, row, before, after)
 
     def record_inline_mints(self, changes: FastChanges) -> None:
-        """Record the mints that the inline server made for the current chunk of input."""
+        """Record the versions that the C fast path created for the current network input."""
         host, prefix = self._host, self._host.replica.dots.prefix
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
@@ -228,7 +228,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Record the states that a snapshot may copy now, but that the log may never get."""
+        """Remember a partition's in-memory states, since a snapshot may save unlogged ones."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -296,7 +296,7 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the state of `key` that this node stored as a stand-in, if it now owns the key.
+        """Return the hinted copy of `key` that this node stored before it became an owner.
 
         Returns None if the node is not an owner, or has already delivered that state.
         """
@@ -395,7 +395,7 @@ def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | No
 
 
 def has_seen(state: bytes, other: bytes) -> bool:
-    """Return whether the clock of `state` covers that of `other`, duplicate-put markers aside."""
+    """Return whether the vector clock of `state` covers all versions that `other` has seen."""
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))
@@ -406,7 +406,7 @@ def _has_shrunk(before: bytes, after: bytes | None) -> bool:
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
-    """Return whether a change added a version by the incarnation with this writer prefix."""
+    """Return whether `after` has a new version whose writer id starts with `prefix`."""
     seen = decode(before).clock if before else EMPTY
     dots = [version.dot for version in decode(after).versions] if after else []
     return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

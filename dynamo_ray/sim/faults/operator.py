@@ -23,7 +23,7 @@ class Operator:
 
     @property
     def is_done(self) -> bool:
-        """True if all requested joins and removals are complete, and no slot has to move."""
+        """True if all requested joins and removals are complete, and the ring is balanced."""
         if not self._is_polling:
             return True
         up = self._up()

@@ -1,7 +1,7 @@
 """Defines the kinds of faults, and generates random fault schedules for nemesis.py to inject.
 
 A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
-a host, such as the second Mint at n1. Crash points find bugs much faster than random times do. Each
+a host, such as the second put at n1. Crash points find bugs much faster than random times do. Each
 fault is undone after its duration, or at the latest in the run's recovery phase. Membership changes
 and upgrades are not undone. The kinds of faults are:
 
@@ -15,11 +15,11 @@ and upgrades are not undone. The kinds of faults are:
     crowded         a node measures low memory or disk space, and refuses new data
     flip            bits flip in a node's log or snapshot, whether or not the node is running
     unreadable      a node restarts, and reads of some files fail or return too few bytes
-    fsync           the next fsync fails, so the node exits and restarts with doubted partitions
+    fsync           the next fsync fails, so the node exits and then rebuilds its partitions
     wipe            a node restarts with an empty disk
     reset           all connections of a member are reset, but no process exits
     join, leave     a new node joins, or a node hands over all its data and leaves
-    replace         a node is lost permanently, and a new node takes over its slots
+    replace         a node is lost permanently, and a new node takes over its partitions
     oust            a running node is replaced by mistake, and serves requests until it finds out
     upgrade         members of an earlier release restart with the current one, one at a time
     take back       an unfinished upgrade is rolled back
@@ -101,7 +101,7 @@ def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
 
 
 def draw_outages(plan: Plan, rng: Random) -> tuple[Fault, ...]:
-    """Return outages of one node after another, each long enough for a compaction."""
+    """Return successive node outages, each so long that the other nodes purge tombstones."""
     kinds = sorted(plan.faults & {"crash", "power", "split"})
     if not (plan.exact_clients and kinds and plan.n > 2 and plan.tombstone_ms < 1000):
         return ()
@@ -114,7 +114,7 @@ def draw_outages(plan: Plan, rng: Random) -> tuple[Fault, ...]:
 
 
 def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
-    """Return faults of coordinators, which hold the state of Redis commands between requests."""
+    """Return random coordinator faults that strike in the middle of a Redis command."""
     kinds = sorted(plan.faults & {"coordinator", "stop", "pause", "busy", "reset", "split"})
     if not plan.redis_clients or not kinds:
         return ()
@@ -128,7 +128,7 @@ def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
 
 
 def draw_slow_mints(plan: Plan, rng: Random) -> tuple[Fault, ...]:
-    """Return faults that stop a node just as it mints, so that another node mints the put again."""
+    """Return faults that stop a node during a put, so that a second node applies the put too."""
     if not plan.shared_clients or "point" not in plan.faults:
         return ()
     found = []

@@ -268,11 +268,11 @@ class Process(asyncio.AbstractEventLoop):
         self._holds: set[str] = set()
         self.on_end: list[Callable[[], None]] = []
         self.inline_server: Any = None
-        """Serves input in C between callbacks, like that of a real member (wire/event_loop.py)."""
+        """The C server that handles network input without asyncio callbacks, or None if unused."""
         self.is_serving_inline = False
 
     def use_inline_serving(self) -> None:
-        """Serve connections that open from now on inline, if the fast path is available."""
+        """Pass the input of future connections directly to the C fast path, if it is compiled."""
         if (compiled := module()) is not None:
             self.inline_server = compiled.InlineServer(runtime.monotonic, runtime.wall_ms)
 

@@ -1,4 +1,4 @@
-"""Simulated clients for exact keys, and the recording and checking of their operations."""
+"""Simulated clients of linearizable keys, and the recording and checking of their operations."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ class ExactCounts(NamedTuple):
     undecided: int = 0
     """The number of keys for which the linearizability check reached its step limit."""
     lost: int = 0
-    """The number of partitions in which a majority of owners lost their votes on exact keys."""
+    """The number of partitions in which a majority of owners lost their Paxos votes."""
     by_redis: int = 0
-    """How many of the operations that were done are Redis commands."""
+    """The number of completed operations that were Redis commands."""
 
     def plus(self, other: Iterable[int]) -> ExactCounts:
         return ExactCounts(*map(add, self, other))
@@ -99,7 +99,7 @@ class ExactHistory:
     lost: set[int] = field(default_factory=set)
     """The partitions in which a majority of owners lost their votes, so that data may be lost."""
     failures: list[str] = field(default_factory=list)
-    """Error messages from the final check that every exact key can be read and written."""
+    """Error messages from the final check that every linearizable key can be read and written."""
     must_hold: bool = True
     """Whether linearizability must hold. False only if N = 1 and a node has lost its data."""
     undecided: int = 0
@@ -119,7 +119,7 @@ class ExactHistory:
 
     @property
     def counts(self) -> ExactCounts:
-        """Statistics of the operations on exact keys. They are complete only once the run ends."""
+        """Statistics of the operations on linearizable keys, complete only once the run ends."""
         calls = [one for requests in self.of.values() for one in requests]
         done = [one for one in calls if isinstance(one.end, Outcome)]
         by_redis = sum(one.is_redis for one in done)
@@ -237,7 +237,7 @@ class ExactWorkload:
         return self.history.verdicts() if self.is_used else ()
 
     def final_check(self) -> None:
-        """Check that every exact key can be read and written once the faults have stopped."""
+        """Check that every linearizable key can be read and written after the faults end."""
         if not self.is_used:
             return
         cluster, history = self._cluster, self.history
@@ -266,7 +266,7 @@ class ExactWorkload:
             )
 
     def history_of(self, key: bytes) -> ExactHistory:
-        """Return the history in which to record the final operations on `key`."""
+        """Return the history for the last operations on `key`: a new one if its data was lost."""
         # If data loss was accepted for the key, its earlier history no longer applies.
         is_lost = partition_of(key, self.plan.partitions) in self.history.lost
         return ExactHistory() if is_lost else self.history

@@ -1,7 +1,7 @@
-"""Runs in which nodes join and leave as Ray's machines are added, drained, lost and cut off.
+"""Simulations in which nodes join and leave as Ray machines are added, drained, lost or cut off.
 
-Besides the usual checks, no write with W copies may be lost, exact keys may not end up blocked, and
-in the end each machine must have one node with its share.
+Besides the usual checks, no write with W copies may be lost, no linearizable key may stay blocked,
+and in the end each machine must have one node with its share of the partitions.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class FollowingRun(Run):
             self.after(for_s / 2, partial(setattr, ray, "has_head", True))
 
     def heal(self) -> None:
-        """Bring all machines back, wait until the nodes match them, and recover as usual."""
+        """Restore all machines, wait until each has one node, and run the recovery phase."""
         self._is_healed = True
         lost_before = self.lost_writes()  # some may still be in flight from a replaced node
         self.ray.heal()
@@ -112,7 +112,7 @@ class FollowingRun(Run):
 
 
 def following_plan(seed: int) -> Plan:
-    """Return the seed's usual plan, on several machines, and without faults that lose data."""
+    """Return random parameters for a run on several machines, without faults that lose data."""
     world = World(seed)
     plan, rng = draw_plan(world), world.stream("following")
     n = rng.choice((2, 3, 3, 3))

@@ -1,4 +1,4 @@
-"""A simulated run in which clients also wait for exact keys, and use the newer operations.
+"""A simulated run in which clients also wait for changes of linearizable keys, and renew TTLs.
 
 A wait that returns counts as a get in the key's history, which must be linearizable. Once the
 faults have ended, no wait may have missed a change, idle waits may cause no requests, and a write,
@@ -135,7 +135,7 @@ class WaitingWorkload(ExactWorkload):
             self._problems.append(f"idle waits caused {count} requests in {IDLE_S:g} s")
 
     async def _wake(self, driver: ExactWorker) -> None:
-        """Check that each kind of write wakes the waiting clients, also those from the faults."""
+        """Check that no waiting client missed a change, and that put, delete and expiry wake it."""
         steps = (Kind.GET, None, 0), (Kind.PUT, b"1", 0), (Kind.DELETE, None, 0)
         calls: list[ExactCall] = []
         for kind, value, ttl_ms in (*steps, (Kind.PUT, b"2", LEASE_MS)):
@@ -161,7 +161,7 @@ class WaitingRun(Run):
 
 
 def waiting_plan(seed: int) -> Plan:
-    """Return the seed's usual plan, with few other clients and with several exact keys."""
+    """Return random parameters for a run in which clients wait for changes of linearizable keys."""
     world = World(seed)
     plan, rng = draw_plan(world), world.stream("waits")
     return replace(

@@ -51,7 +51,7 @@ def counted(metrics: dict[str, Any]) -> dict[tuple[str, str], int]:
         (ClientRange(b"k", b"", 9), RangeDone([b"key"], b"key", True, 2, 1, 3), "failed"),
     ],
 )
-def test_outcome_is_given_for_each_key_and_is_never_unknown_for_get(
+def test_metrics_have_an_outcome_per_key_and_a_get_never_counts_as_unknown(
     message: Any, reply: Any, outcomes: str
 ) -> None:
     assert " ".join(outcome for _, outcome in outcomes_of(message, reply)) == outcomes
@@ -105,7 +105,7 @@ def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Pat
     assert metrics.keys() <= FAMILIES.keys()
 
 
-def test_older_client_gets_one_degraded_flag_for_all_keys() -> None:
+def test_client_of_an_old_release_gets_one_degraded_read_flag_for_a_whole_batch() -> None:
     """Older clients read `degraded` as a bool, so it is true if any key is degraded."""
     sent: list[Any] = []
     partial = GetDone([b"a", b"b"], [b"", b""], [1])

@@ -51,7 +51,9 @@ async def channel_with(cluster, view):
 
 
 @pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])
-def test_lookup_that_found_no_node_does_not_prolong_the_outage(tmp_path, nodes_return):
+def test_cluster_lookup_that_finds_no_node_does_not_delay_the_clients_reconnection(
+    tmp_path, nodes_return
+):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, client, _, results):
 
@@ -72,7 +74,7 @@ def test_lookup_that_found_no_node_does_not_prolong_the_outage(tmp_path, nodes_r
     run(scenario())
 
 
-def test_coordinator_that_has_reconnected_is_kept(tmp_path):
+def test_embedded_coordinator_is_not_replaced_if_it_reconnects_during_a_cluster_lookup(tmp_path):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, _, place, results):
             first = place._server
@@ -86,7 +88,7 @@ def test_coordinator_that_has_reconnected_is_kept(tmp_path):
     run(scenario())
 
 
-def test_new_addresses_are_used_even_if_they_were_unreachable_during_the_lookup(tmp_path):
+def test_client_adopts_new_node_addresses_that_were_unreachable_when_it_looked_them_up(tmp_path):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, client, place, results):
             await start_at_new_ports(cluster, place._server.view)
@@ -100,7 +102,7 @@ def test_new_addresses_are_used_even_if_they_were_unreachable_during_the_lookup(
     run(scenario())
 
 
-def test_coordinator_that_knows_no_node_does_not_wait_for_one(tmp_path):
+def test_embedded_coordinator_starts_without_waiting_if_it_knows_no_nodes(tmp_path):
     async def scenario():
         began = runtime.monotonic()
         (await channel_with(Loopback(tmp_path, settings=SETTINGS), View())).close()

@@ -13,7 +13,9 @@ from tests.support.loopback import Loopback, run, until
 MANY = 250
 
 
-def test_busy_exact_client_does_not_cause_refusals_for_others(tmp_path: Path) -> None:
+def test_client_with_many_linearizable_requests_does_not_get_other_clients_refused(
+    tmp_path: Path,
+) -> None:
 
     async def main() -> None:
         settings = Settings(partitions=1, limits=Limits(in_flight=40))

@@ -34,7 +34,7 @@ async def _done_meanwhile(cluster: Loopback, busy: Any, other: Any) -> list[int]
 
 
 @pytest.mark.extended
-def test_single_put_is_answered_before_most_keys_of_a_busy_client(
+def test_single_put_does_not_wait_behind_the_backlog_of_a_busy_client(
     tmp_path: Path,
 ) -> None:
 

@@ -33,7 +33,7 @@ async def filled(cluster: Loopback) -> Any:
     return client
 
 
-def test_prefix_query_needs_r_owners_unless_partial(tmp_path: Path) -> None:
+def test_prefix_query_needs_r_replicas_unless_partial_results_are_allowed(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             client = await filled(cluster)
@@ -150,7 +150,9 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
     run(main())
 
 
-def test_exact_key_page_is_sent_only_after_the_fsync(tmp_path: Path) -> None:
+def test_listing_of_linearizable_keys_is_sent_only_after_their_state_is_fsynced(
+    tmp_path: Path,
+) -> None:
     """Both a listing of one partition and a prefix query wait until the votes are durable."""
 
     class Asker:

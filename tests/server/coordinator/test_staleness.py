@@ -45,7 +45,7 @@ def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_staleness_leaves_out_keys_of_a_node_that_is_down(tmp_path: Path) -> None:
+def test_staleness_measurement_skips_keys_with_a_replica_that_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
@@ -67,7 +67,7 @@ def test_synchronous_client_measures_staleness(tmp_path: Path) -> None:
             assert client.staleness(0.1).probes
 
 
-def test_coordinator_counts_each_read_once(tmp_path: Path) -> None:
+def test_staleness_statistics_count_each_read_once(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:

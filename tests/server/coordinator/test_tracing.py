@@ -40,7 +40,7 @@ def test_trace_of_put_and_get_lists_nodes_and_requests(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_trace_shows_a_hung_node_and_its_stand_in(tmp_path: Path) -> None:
+def test_trace_shows_a_hung_node_and_the_fallback_replica_used_instead(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
@@ -114,7 +114,9 @@ def test_trace_from_an_older_coordinator_has_no_steps(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> None:
+def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
+    tmp_path: Path,
+) -> None:
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.transport.session import Session
 

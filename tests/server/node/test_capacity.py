@@ -48,7 +48,7 @@ async def status_of(cluster: Loopback, client: object) -> Status:
 
 
 @pytest.mark.extended
-def test_a_full_cluster_refuses_new_data_and_nothing_else(
+def test_full_cluster_refuses_new_data_but_serves_other_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     little_memory(monkeypatch, "2MB")

@@ -36,7 +36,7 @@ async def refused(cluster: Loopback, name: str, kind: type[StorageError], match:
         )
 
 
-def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
+def test_data_directory_is_refused_by_another_node_or_cluster(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
@@ -92,7 +92,7 @@ def test_directory_with_invalid_identity_file_is_refused(tmp_path: Path) -> None
     run(scenario())
 
 
-def test_node_gets_new_port_if_taken_and_all_members_learn_it(tmp_path: Path) -> None:
+def test_node_whose_port_is_taken_picks_a_new_one_and_all_members_learn_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()

@@ -71,7 +71,7 @@ def test_put_waits_for_fsync_at_durability_synced(
     run(scenario())
 
 
-def test_node_learns_of_an_fsync_that_no_reply_waited_for(tmp_path: Path) -> None:
+def test_write_that_no_client_waits_for_is_still_reported_as_fsynced(tmp_path: Path) -> None:
     """Hinted handoff and transfers of a changed key wait until the node learns of its fsync."""
 
     async def scenario() -> None:
@@ -203,7 +203,7 @@ def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
     run(scenario())
 
 
-def test_loopback_cluster_never_calls_fsync(
+def test_in_process_test_cluster_never_calls_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Real fsyncs would make the timeouts in these tests depend on the speed of the disk."""

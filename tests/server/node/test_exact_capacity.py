@@ -32,7 +32,7 @@ async def small_cluster(folder: Path) -> AsyncIterator[Loopback]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("ttl_s", [None, 1000])
-def test_estimate_is_close_to_the_memory_that_exact_keys_take(
+def test_memory_estimate_for_linearizable_keys_is_close_to_their_real_usage(
     tmp_path: Path, monkeypatch, ttl_s
 ) -> None:
     monkeypatch.setattr(proposer, "MAX_PREPARED", 0)  # its size does not grow with the keys
@@ -91,7 +91,7 @@ def test_filling_cluster_warns_then_refuses_writes_then_frees_memory(
     run(scenario())
 
 
-def test_burst_of_large_exact_values_stops_at_the_memory_limit(tmp_path: Path) -> None:
+def test_burst_of_large_linearizable_puts_is_refused_at_the_memory_limit(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with small_cluster(tmp_path) as cluster:
             exact = (await cluster.connect()).exact
@@ -104,7 +104,7 @@ def test_burst_of_large_exact_values_stops_at_the_memory_limit(tmp_path: Path) -
     run(scenario())
 
 
-def test_full_disks_make_exact_writes_unavailable_rather_than_invalid(
+def test_linearizable_write_on_full_disks_raises_unavailable_rather_than_bad_request(
     tmp_path: Path, monkeypatch
 ) -> None:
     async def scenario() -> None:

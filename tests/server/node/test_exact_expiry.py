@@ -78,7 +78,7 @@ def sent(monkeypatch):
     return counts
 
 
-def test_number_of_stored_exact_keys_stays_bounded_if_they_expire(
+def test_number_of_stored_linearizable_keys_stays_bounded_if_they_expire(
     tmp_path: Path, monkeypatch
 ) -> None:
     """Garbage collection must enlarge its batches to keep up, as on a busy node."""
@@ -170,7 +170,7 @@ def test_renewed_key_has_one_entry_in_the_expiry_index(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
+def test_keys_written_before_a_restart_are_still_removed_when_they_expire(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact, deleted = (await cluster.connect()).exact, new_keys(1500)
@@ -184,7 +184,9 @@ def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_moved_keys_leave_the_source_and_expire_at_the_target(tmp_path: Path) -> None:
+def test_transferred_keys_are_removed_from_the_old_nodes_and_expire_on_the_new_ones(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
@@ -220,7 +222,9 @@ def test_expired_keys_are_collected_while_an_owner_is_down(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_owner_that_missed_a_renewal_catches_up_and_removes_nothing(tmp_path: Path, sent) -> None:
+def test_replica_that_missed_a_ttl_renewal_catches_up_and_does_not_remove_the_key(
+    tmp_path: Path, sent
+) -> None:
     """The new values are so large that the other owners cannot send them in one reply."""
     limits = Limits(value_bytes=2**14, sibling_bytes=2**14, batch_bytes=2**16, frame_bytes=2**20)
 
@@ -259,7 +263,9 @@ def test_failing_garbage_collection_backs_off(tmp_path: Path, monkeypatch, sent)
     run(scenario())
 
 
-def test_register_with_only_a_promise_is_removed_and_the_promise_kept(tmp_path: Path) -> None:
+def test_paxos_register_without_a_value_is_collected_but_its_promise_still_holds(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
             await (await cluster.connect()).exact.get("key")

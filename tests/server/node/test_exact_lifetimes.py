@@ -63,7 +63,9 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
-def test_redis_ttl_ends_on_time_but_the_timer_of_a_lease_restarts(tmp_path: Path, event) -> None:
+def test_redis_ttl_expires_on_time_after_a_restart_while_a_lease_lasts_longer(
+    tmp_path: Path, event
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()

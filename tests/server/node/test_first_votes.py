@@ -52,7 +52,9 @@ def disk(monkeypatch):
     return disk
 
 
-def test_node_votes_once_its_disk_can_store_the_voted_file(tmp_path, disk) -> None:
+def test_node_takes_part_in_paxos_once_its_disk_has_room_for_the_marker_file(
+    tmp_path, disk
+) -> None:
     async def scenario() -> None:
         disk.failures = 3
         async with Loopback(tmp_path, nodes=1, settings=ALONE) as cluster:
@@ -88,7 +90,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     return ExactKeyDriver(server, server, registers)
 
 
-def test_no_vote_is_logged_before_the_voted_file_exists() -> None:
+def test_no_paxos_vote_is_logged_before_the_marker_file_for_voting_exists() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
         PersistVotes(position, [0], [key], [b"state"])
@@ -110,7 +112,7 @@ def test_no_vote_is_logged_before_the_voted_file_exists() -> None:
     asyncio.run(scenario())
 
 
-def test_transferred_votes_are_logged_only_after_the_voted_file_exists() -> None:
+def test_transferred_paxos_votes_are_logged_only_after_the_marker_file_for_voting() -> None:
     async def scenario() -> None:
         registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
         driver_of(registers, []).persist(received)

@@ -73,7 +73,7 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def test_watchdog_survives_signals_and_records_end_of_killed_node(
+def test_watchdog_survives_signals_and_records_the_log_of_a_killed_node_as_complete(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)
@@ -90,7 +90,7 @@ def test_watchdog_survives_signals_and_records_end_of_killed_node(
     disk.close()
 
 
-def test_watchdog_records_end_of_node_whose_children_are_killed(
+def test_watchdog_records_the_log_as_complete_even_if_the_nodes_children_are_killed(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)
@@ -101,7 +101,7 @@ def test_watchdog_records_end_of_node_whose_children_are_killed(
     disk.close()
 
 
-def test_watchdog_exits_without_ended_file_if_node_closes_its_log(
+def test_watchdog_exits_and_writes_no_marker_if_the_node_closes_its_log_itself(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)

@@ -103,7 +103,7 @@ def test_refused_requests_are_counted_but_not_timed() -> None:
     assert (refused["overloaded"], refused["read_only"], refused["no_memory"]) == (1, 2, 0)
 
 
-def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
+def test_servers_export_only_declared_metrics_and_their_size_is_bounded(tmp_path: Path) -> None:
     async def scenario() -> list[dict[str, Any]]:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
@@ -133,7 +133,7 @@ def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(module() is None, reason="the C library is not built")
-def test_fast_path_histogram_equals_that_of_python() -> None:
+def test_latency_histogram_of_the_c_code_equals_the_python_one() -> None:
     node, expected = Node(with_fast_path=True), Histogram()
     served, merged = NodeMetrics(node.fast_path), pack((1, Merged.KIND))
     for seconds in (0.0, *BOUNDS, *(1.01 * bound for bound in BOUNDS), 1e9):

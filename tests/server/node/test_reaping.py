@@ -79,7 +79,9 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
 
 
 @pytest.mark.extended
-def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) -> None:
+def test_expired_values_are_purged_but_tombstones_are_kept_while_a_node_is_down(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect()

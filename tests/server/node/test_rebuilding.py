@@ -44,7 +44,9 @@ def test_nodes_rebuild_and_count_for_quorums_again_after_a_power_loss(
     run(scenario())
 
 
-def test_rebuild_of_many_partitions_waits_without_connections(tmp_path: Path) -> None:
+def test_rebuild_of_many_partitions_does_not_overflow_the_stack_if_all_peers_are_down(
+    tmp_path: Path,
+) -> None:
     """Requests that fail at once must not recurse, or 2,048 partitions would overflow the stack."""
 
     async def scenario() -> None:
@@ -61,7 +63,9 @@ def test_rebuild_of_many_partitions_waits_without_connections(tmp_path: Path) ->
     run(scenario())
 
 
-def test_node_with_lost_disk_copies_data_before_it_counts(tmp_path: Path) -> None:
+def test_node_with_a_lost_disk_copies_its_data_back_before_it_counts_for_quorums(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
@@ -121,7 +125,7 @@ def test_wiped_node_cannot_rebuild_from_another_wiped_node(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_rebuild_completes_only_after_the_appends_in_progress(tmp_path: Path) -> None:
+def test_rebuild_completes_only_after_pending_log_appends_have_finished(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             server = cluster.nodes["n1"]
@@ -137,7 +141,9 @@ def test_rebuild_completes_only_after_the_appends_in_progress(tmp_path: Path) ->
     run(scenario())
 
 
-def test_partitions_stay_doubted_while_other_nodes_are_down(tmp_path: Path, monkeypatch) -> None:
+def test_partitions_count_as_possibly_incomplete_while_the_other_replicas_are_down(
+    tmp_path: Path, monkeypatch
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()

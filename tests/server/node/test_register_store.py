@@ -355,7 +355,9 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
     run(scenario())
 
 
-def test_a_register_that_begins_like_a_delta_is_refused(home: Home) -> None:
+def test_register_that_recovery_would_misread_as_an_incremental_record_is_refused(
+    home: Home,
+) -> None:
     async def scenario() -> None:
         store = home.start()
         with pytest.raises(ValueError, match="delta"):
@@ -368,7 +370,9 @@ def test_a_register_that_begins_like_a_delta_is_refused(home: Home) -> None:
 # ---- whether the node has voted
 
 
-def test_register_store_is_new_until_voting_begins(home: Home) -> None:
+def test_paxos_store_counts_as_unused_across_restarts_until_the_node_begins_voting(
+    home: Home,
+) -> None:
     async def scenario() -> None:
         store = home.start()
         assert store.is_new and not store.doubted and not any(store.maps)
@@ -399,7 +403,7 @@ def _remove_disk(home: Home) -> None:
 
 
 @pytest.mark.parametrize("lose", [_remove_folder, _empty_folder, _remove_disk])
-def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
+def test_paxos_store_with_lost_votes_is_reported_as_incomplete_rather_than_unused(
     home: Home, lose: Callable[[Home], None]
 ) -> None:
     """A partition stays doubted across restarts until its initial record is written again."""
@@ -424,7 +428,7 @@ def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
     run(scenario())
 
 
-def test_removed_voted_file_is_written_again(home: Home) -> None:
+def test_deleted_marker_file_for_paxos_voting_is_written_again(home: Home) -> None:
     async def scenario() -> None:
         store = home.start()
         await home.begin(store)
@@ -441,7 +445,7 @@ def test_removed_voted_file_is_written_again(home: Home) -> None:
     run(scenario())
 
 
-def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
+def test_marker_file_that_a_full_disk_prevented_is_written_before_the_next_paxos_vote(
     home: Home, disk: type[Watched]
 ) -> None:
     async def scenario() -> None:
@@ -466,7 +470,9 @@ def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
     run(scenario())
 
 
-def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_path: Path) -> None:
+def test_data_directory_of_an_old_release_opens_with_an_empty_paxos_store(
+    home: Home, tmp_path: Path
+) -> None:
     shutil.copytree(FORMAT1, tmp_path / "data")
     founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
 
@@ -484,7 +490,7 @@ def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_pat
     run(scenario())
 
 
-def test_missing_identity_error_says_how_to_recover(home: Home) -> None:
+def test_error_for_a_missing_identity_file_says_how_to_recover(home: Home) -> None:
     async def scenario() -> None:
         store = home.start()
         await home.begin(store)
@@ -500,7 +506,7 @@ def test_missing_identity_error_says_how_to_recover(home: Home) -> None:
     run(scenario())
 
 
-def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None:
+def test_damaged_log_record_flags_only_its_own_partition_as_possibly_incomplete(home: Home) -> None:
     async def scenario() -> None:
         store = home.start()
         await home.begin(store)
@@ -555,7 +561,7 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
     run(scenario())
 
 
-def test_snapshot_is_valid_only_once_the_log_has_its_contents(
+def test_snapshot_is_committed_only_after_all_its_changes_are_in_the_log(
     home: Home, disk: type[Watched], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the append of a change that the snapshot contains fails, the snapshot is discarded."""
@@ -627,7 +633,7 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
     run(scenario())
 
 
-def test_node_closed_before_its_first_vote_writes_no_voted_file(
+def test_node_closed_before_its_first_paxos_vote_writes_no_marker_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The write of the VOTED file waits for the view file, and the node closes meanwhile."""

@@ -52,7 +52,7 @@ def between_slices(monkeypatch: pytest.MonkeyPatch, act: Callable[[int], None]) 
     monkeypatch.setattr(snapshots, "copy_slice", copy)
 
 
-def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
+def test_snapshot_misses_no_unchanged_key_while_other_keys_are_added_and_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deleting and adding keys between slices must not make the snapshot skip other keys."""
@@ -134,7 +134,7 @@ def test_snapshot_slices_together_equal_the_partition() -> None:
     assert seen == maps[0]
 
 
-def test_background_pause_limits_cpu_disk_time_and_byte_rate() -> None:
+def test_snapshot_pauses_limit_cpu_share_disk_time_and_bytes_per_second() -> None:
     assert pause_after(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
     assert pause_after(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
     tenth = BYTES_PER_SECOND // 10
@@ -192,7 +192,7 @@ def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> N
 # ---- when a snapshot is taken
 
 
-def test_snapshot_is_taken_by_age_only_after_new_appends(
+def test_periodic_snapshot_is_skipped_if_nothing_was_appended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Settings(n=1, r=1, w=1, partitions=4, times=Times(snapshot_s=1000.0))
@@ -288,7 +288,7 @@ def test_concurrent_snapshot_requests_share_one_snapshot(tmp_path: Path) -> None
 # ---- snapshots that cannot be finished
 
 
-def test_snapshot_voided_by_a_failed_append_is_deleted(
+def test_unfinished_snapshot_is_deleted_if_a_log_append_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 50)

@@ -30,7 +30,7 @@ def storage(tmp_path: Path) -> NodeStorage:
     return storage
 
 
-def test_view_file_is_read_back(storage: NodeStorage) -> None:
+def test_saved_membership_view_is_read_back_unchanged(storage: NodeStorage) -> None:
     assert storage.recover_view(View()) == VIEW
     storage.close()
 

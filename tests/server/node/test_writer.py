@@ -95,7 +95,7 @@ def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
     run(scenario())
 
 
-def test_log_operation_runs_after_all_records_given_before_it() -> None:
+def test_queued_log_operation_runs_after_all_earlier_records_are_written() -> None:
     async def scenario() -> None:
         log = Log()
         log.gate.clear()
@@ -115,7 +115,7 @@ def test_log_operation_runs_after_all_records_given_before_it() -> None:
     run(scenario())
 
 
-def test_queued_log_operation_is_prepared_just_before_it_runs() -> None:
+def test_prepare_callback_of_a_queued_log_operation_runs_just_before_the_operation() -> None:
     async def scenario() -> None:
         log, known = Log(), ["early"]
 
@@ -213,7 +213,7 @@ def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
     run(scenario())
 
 
-def test_abandoned_writer_reports_no_results() -> None:
+def test_log_writer_runs_no_callbacks_after_a_simulated_kill() -> None:
     async def scenario() -> None:
         log = Log()
         log.gate.clear()

@@ -190,7 +190,9 @@ VISITORS: tuple[tuple[Visitor, str], ...] = (
 @pytest.mark.parametrize(
     "visitor, checker", VISITORS, ids=lambda one: getattr(one, "__name__", one)
 )
-def test_a_damaged_history_is_caught(sound: History, visitor: Visitor, checker: str) -> None:
+def test_each_corruption_of_a_valid_history_is_reported_by_the_expected_checker(
+    sound: History, visitor: Visitor, checker: str
+) -> None:
     damaged = copy.deepcopy(sound)
     visitor(damaged)
     assert checker in complaints(damaged)
@@ -207,7 +209,7 @@ def test_a_lost_element_of_a_set_is_caught(set_of_elements: History) -> None:
 # ---- violations that the history detects while it records
 
 
-def test_another_version_under_one_dot_is_noticed(sound: History) -> None:
+def test_checker_reports_two_different_versions_with_the_same_dot(sound: History) -> None:
     damaged = copy.deepcopy(sound)
     state = current(damaged)
     other = tuple(v._replace(put_id=bytes(16)) for v in state.versions)
@@ -215,7 +217,7 @@ def test_another_version_under_one_dot_is_noticed(sound: History) -> None:
     assert {violation.rule for violation in damaged.violations} == {"dots"}
 
 
-def test_retry_minted_again_by_the_same_node_is_detected(sound: History) -> None:
+def test_checker_reports_a_retried_put_that_one_node_applied_twice(sound: History) -> None:
     damaged = copy.deepcopy(sound)
     minted = damaged.mints[0]
     write = next(write for write in damaged.writes if write.number == minted.write)
@@ -224,7 +226,9 @@ def test_retry_minted_again_by_the_same_node_is_detected(sound: History) -> None
     assert "retry" in [violation.rule for violation in damaged.violations]
 
 
-def test_a_blind_put_that_leaves_a_sibling_is_noticed(sound: History) -> None:
+def test_checker_reports_a_put_without_context_that_fails_to_replace_a_sibling(
+    sound: History,
+) -> None:
     damaged = copy.deepcopy(sound)
     key, before = key_of(damaged), encode(current(damaged))
     new = current(damaged).versions[0].dot._replace(counter=99)
@@ -234,7 +238,7 @@ def test_a_blind_put_that_leaves_a_sibling_is_noticed(sound: History) -> None:
     assert "replaces" in [violation.rule for violation in damaged.violations]
 
 
-def test_too_few_copies_at_the_acknowledgement_are_noticed(sound: History) -> None:
+def test_checker_reports_a_write_acknowledged_with_fewer_than_w_copies(sound: History) -> None:
     damaged = copy.deepcopy(sound)
     write = next(w for w in damaged.writes if w.outcome == OK and w.w == 2)
     copies = [encode(current(damaged)), None, None]
@@ -245,7 +249,9 @@ def test_too_few_copies_at_the_acknowledgement_are_noticed(sound: History) -> No
 # ---- which losses are allowed
 
 
-def test_a_delete_that_was_reaped_before_its_answer_came_is_acknowledged(sound: History) -> None:
+def test_checker_accepts_a_delete_acknowledged_after_its_tombstone_was_collected(
+    sound: History,
+) -> None:
     """A retry completed the delete, and the tombstone was reaped before the reply arrived."""
     changed = copy.deepcopy(sound)
     write = next(w for w in changed.writes if w.outcome == OK and w.w == 2)
@@ -277,21 +283,21 @@ def forget(history: History, at: int, at_owners: tuple[bytes | None, ...] = ()) 
     history.on_lost_writes(key_of(history), at, (state, None), at_owners, at_owners)
 
 
-def test_write_may_be_lost_with_its_last_copy(sound: History) -> None:
+def test_checker_excuses_a_lost_write_if_a_fault_destroyed_its_last_copy(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, at=10**9)
     every_copy_vanishes(changed)
     assert "nothing_lost" not in complaints(changed)
 
 
-def test_write_may_not_be_lost_while_an_owner_holds_it(sound: History) -> None:
+def test_checker_does_not_excuse_a_lost_write_that_a_replica_still_held(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, 10**9, (next(iter(changed.finals[key_of(changed)].values())),))
     every_copy_vanishes(changed)
     assert "nothing_lost" in complaints(changed)
 
 
-def test_write_may_not_be_lost_once_it_is_logged_again(sound: History) -> None:
+def test_checker_stops_excusing_a_lost_write_once_a_node_logs_it_again(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, at=10**9)
     state = next(iter(changed.finals[key_of(changed)].values()))
@@ -319,7 +325,9 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_collected_write_is_lost_only_with_its_successor(collected, destroyed, left, lost) -> None:
+def test_garbage_collected_write_counts_as_lost_only_if_its_overwrite_is_lost(
+    collected, destroyed, left, lost
+) -> None:
     def state(writers):
         return only_version(*writers) if writers else None
 
@@ -330,7 +338,7 @@ def test_collected_write_is_lost_only_with_its_successor(collected, destroyed, l
 
 
 @pytest.mark.parametrize("at_read, is_due", [(False, True), (True, False)])
-def test_read_may_miss_only_writes_that_were_lost_before_it(
+def test_checker_lets_a_read_miss_a_write_only_if_it_was_lost_before_the_read(
     sound: History, at_read: bool, is_due: bool
 ) -> None:
     changed = copy.deepcopy(sound)
@@ -341,7 +349,9 @@ def test_read_may_miss_only_writes_that_were_lost_before_it(
     assert ("reads_see_writes" in complaints(changed)) is is_due
 
 
-def test_read_may_not_miss_a_write_that_only_one_of_w_owners_lost(sound: History) -> None:
+def test_checker_reports_a_read_that_misses_a_write_which_only_one_replica_lost(
+    sound: History,
+) -> None:
     """A read may miss a write that one owner lost only if the write used a lowered W."""
     changed = copy.deepcopy(sound)
     a_strict_read_finds_nothing(changed)
@@ -353,7 +363,7 @@ def test_read_may_not_miss_a_write_that_only_one_of_w_owners_lost(sound: History
     assert "reads_see_writes" not in complaints(changed)
 
 
-def test_degraded_read_may_miss_writes(sound: History) -> None:
+def test_checker_lets_a_read_without_a_strict_quorum_miss_writes(sound: History) -> None:
     changed = copy.deepcopy(sound)
     a_strict_read_finds_nothing(changed)
     for read in changed.reads:
@@ -361,7 +371,7 @@ def test_degraded_read_may_miss_writes(sound: History) -> None:
     assert "reads_see_writes" not in complaints(changed)
 
 
-def test_deliberately_deleted_data_is_not_expected_after_a_restart() -> None:
+def test_checker_does_not_expect_garbage_collected_data_to_survive_a_restart() -> None:
     """After a restart, all synced data must be present unless it was deleted on purpose."""
     one, other = b"1" * 30, b"2" * 30
 

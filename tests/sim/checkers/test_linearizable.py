@@ -476,7 +476,7 @@ def sequence(count: int) -> list[Operation]:
 
 
 @pytest.mark.extended
-def test_work_grows_linearly_with_history_length() -> None:
+def test_search_steps_grow_linearly_with_history_length() -> None:
     history = sequence(10_000)
     assert check_history(history, work=20_000).finding is RIGHT
     # Also with unanswered puts, and with 64 clients that add concurrently.
@@ -492,7 +492,7 @@ def test_search_that_exceeds_its_work_limit_is_undecided() -> None:
     assert "50" in judgement.text
 
 
-def test_a_wrong_history_explains_itself_in_a_few_lines() -> None:
+def test_non_linearizable_history_gets_a_counterexample_of_a_few_lines() -> None:
     history = sequence(400)
     stale = replace(history[301], client="client7", shown=b"150", version=150)
     judgement = check_history([*history[:301], stale, *history[302:]])
@@ -503,7 +503,7 @@ def test_a_wrong_history_explains_itself_in_a_few_lines() -> None:
     ]
 
 
-def test_explanation_starts_at_the_first_conflicting_operation() -> None:
+def test_counterexample_starts_at_the_first_conflicting_operation() -> None:
     adds = [add(2 * n, 2 * n + 1, b"%d" % (n + 1)) for n in range(400)]
     adds[300] = replace(adds[300], shown=b"200")
     assert check_history(adds).text.splitlines() == [
@@ -514,7 +514,7 @@ def test_explanation_starts_at_the_first_conflicting_operation() -> None:
     ]
 
 
-def test_an_explanation_names_the_writes_that_could_have_helped() -> None:
+def test_counterexample_lists_the_relevant_writes_with_unknown_outcomes() -> None:
     judgement = check_history(
         [add(0, 1, b"1"), add(0, 1, end=UNKNOWN), add(2, 3, b"4"), get(4, 5, b"4")]
     )
@@ -527,11 +527,11 @@ def test_an_explanation_names_the_writes_that_could_have_helped() -> None:
     ]
 
 
-def test_each_key_is_judged_by_itself() -> None:
+def test_linearizability_is_checked_separately_for_each_key() -> None:
     right, wrong = [put(0, 1, b"a", 1)], [get(0, 1, b"a", 1)]
     assert list(check_histories({b"right": right, b"wrong": wrong})) == [b"wrong"]
 
 
-def test_history_with_a_restore_is_refused() -> None:
+def test_checker_raises_an_error_for_an_unsupported_restore_operation() -> None:
     with pytest.raises(ValueError, match="leave out"):
         check_history([Operation("c", Kind.RESTORE, 0, 1, b"a", end=DONE)])

@@ -18,7 +18,7 @@ SUBJECTS = (test_durability, test_versions, test_repair, test_garbage_collection
 GUARDS = tuple(guard for subject in SUBJECTS for guard in subject.GUARDS)
 
 
-def test_every_simulated_rule_has_a_guard() -> None:
+def test_every_simulated_invariant_has_a_mutation_test() -> None:
     assert {guard.rule for guard in GUARDS} >= {
         "persist-first",
         "fresh-ids",
@@ -44,7 +44,9 @@ def test_every_simulated_rule_has_a_guard() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(0)
-def test_random_seeds_detect_most_removed_guards(capsys: pytest.CaptureFixture[str]) -> None:
+def test_random_simulations_detect_most_removals_of_a_safeguard(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """Print how many random seeds it takes to detect each removed guard. Most need under 400."""
     needed = {str(guard): seeds_needed(guard, 400) for guard in GUARDS}
     with capsys.disabled():

@@ -151,7 +151,7 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_history_is_linearizable_only_with_its_guard(guard: Guard, first_seed) -> None:
+def test_history_is_not_linearizable_if_a_safeguard_is_removed(guard: Guard, first_seed) -> None:
     guard.check(first_seed)
 
 

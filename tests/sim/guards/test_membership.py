@@ -492,5 +492,7 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_scenario_passes_only_with_its_guard(guard: Guard, short_settling, first_seed) -> None:
+def test_simulation_fails_if_a_safeguard_is_removed_and_passes_with_it(
+    guard: Guard, short_settling, first_seed
+) -> None:
     guard.check(first_seed)

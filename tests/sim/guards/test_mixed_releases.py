@@ -106,5 +106,7 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard, first_seed) -> None:
+def test_simulated_upgrade_fails_if_a_safeguard_is_removed_and_passes_with_it(
+    guard: Guard, first_seed
+) -> None:
     guard.check(first_seed)

@@ -245,5 +245,7 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_a_page_is_wrong_and_with_it_none_is(guard: Guard, first_seed) -> None:
+def test_prefix_query_is_wrong_if_a_safeguard_is_removed_and_correct_with_it(
+    guard: Guard, first_seed
+) -> None:
     guard.check(first_seed)

@@ -10,7 +10,7 @@ from dynamo_ray.sim.virtual.disk import SimulatedDisk
 from dynamo_ray.storage.errors import WriteFailedError
 
 
-def test_a_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
+def test_power_loss_keeps_synced_bytes_and_a_random_prefix_of_unsynced_ones() -> None:
     kept = set()
     for seed in range(50):
         disk = SimulatedDisk("n1", Random(seed))
@@ -26,7 +26,7 @@ def test_a_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
     assert kept == {b"synced+rest"[:size] for size in range(6, 12)}
 
 
-def test_a_power_loss_after_a_truncation_keeps_the_synced_bytes_before_it() -> None:
+def test_power_loss_after_a_truncation_keeps_the_synced_bytes_that_were_not_cut_off() -> None:
     kept = set()
     for seed in range(20):
         disk = SimulatedDisk("n1", Random(seed))

@@ -91,7 +91,7 @@ def test_a_paused_process_handles_everything_late_and_in_order() -> None:
     assert events == [0, 1, 2]
 
 
-def test_a_thread_runs_beside_the_event_loop() -> None:
+def test_event_loop_keeps_running_while_a_simulated_thread_works() -> None:
     world = World(1)
     process, events = world.process("n1", "n1"), list[str]()
 
@@ -119,7 +119,7 @@ def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> No
     assert pair.receiver.received == [(pair.began_ms + 1001, b"late")]
 
 
-def test_a_cut_may_break_the_connection(pair: Pair) -> None:
+def test_network_partition_may_reset_a_connection(pair: Pair) -> None:
     pair.network.link_quality = LinkQuality(kept_by_cut=0.0)
     pair.network.cut("one", "other")
     pair.stream.write(b"lost")

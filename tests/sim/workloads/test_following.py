@@ -78,7 +78,7 @@ def test_nodes_match_the_ray_machines_after_random_faults(seeds):
     assert [result.report() for result in results if not result.ok] == []
 
 
-def test_new_machines_get_their_share():
+def test_new_ray_machines_get_their_share_of_the_partitions():
     with started(nodes=3, operations=5) as run:
         run.ray.add("")
         run.ray.add("")
@@ -86,7 +86,7 @@ def test_new_machines_get_their_share():
         assert all(node.replica.owned for node in run.cluster.nodes[3:])
 
 
-def test_new_machine_gets_slots_while_a_disk_is_full():
+def test_new_machine_gets_partitions_while_another_nodes_disk_is_full():
     with started(nodes=3, operations=10) as run:
         full = run.cluster.node("n1")
         full.computer.disk.room, full.was_full = 0, True
@@ -101,7 +101,7 @@ def test_new_machine_gets_slots_while_a_disk_is_full():
         assert run.result().ok
 
 
-def test_machine_is_drained_while_a_new_one_gets_its_share():
+def test_machine_can_be_drained_while_partitions_move_to_a_new_machine():
     with started(nodes=5, operations=10) as run:
         heal = []
 
@@ -126,7 +126,7 @@ def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
         assert run.ray.removals == {run.cluster.node("n3").id: run.cluster.node("n4").id}
 
 
-def test_leaders_machine_is_cut_off_replaced_without_a_spare_and_returns():
+def test_node_on_the_leaders_cut_off_machine_is_replaced_even_without_a_spare_machine():
     with started() as run:
         assert run.ray.journal.leader == "c1"
         run.after(1, lambda: run.ray.split(["m1"]))
@@ -142,7 +142,9 @@ def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> No
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
-def test_replaced_node_returns_with_a_hint_for_a_collected_key(is_noticed, monkeypatch):
+def test_replaced_node_that_returns_with_an_old_hint_must_not_revive_a_deleted_key(
+    is_noticed, monkeypatch
+):
     with started(grace_s=0.05, purge_s=0.05, timeout_ms=300, timeout_max_s=0.3) as run:
         cluster, old = run.cluster, run.cluster.node("n4")
         key = next(one for one in map(b"%d".__mod__, range(99)) if "n4" not in cluster.owners(one))
@@ -175,7 +177,7 @@ def test_draining_machine_is_emptied_and_not_replaced():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_leaders_that_stall_halfway_replace_a_node_once(seed):
+def test_lost_node_is_replaced_only_once_even_if_leading_coordinators_stall(seed):
     with started(seed) as run:
         run.ray.stall_share = 0.5
         run.ray.split(["m4"])
@@ -195,7 +197,9 @@ def test_leaders_that_stall_halfway_replace_a_node_once(seed):
         ),
     ],
 )
-def test_node_may_return_just_before_its_replacement_is_published(then, seed, monkeypatch):
+def test_no_invariant_breaks_if_a_node_returns_just_before_its_replacement_is_announced(
+    then, seed, monkeypatch
+):
     with started(seed) as run:
         ray, old, perform = run.ray, run.cluster.node("n4"), run.ray._perform
         unsent: list[Any] = []
@@ -223,7 +227,7 @@ def test_node_may_return_just_before_its_replacement_is_published(then, seed, mo
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in range(1, 6))]
 )
-def test_machine_is_drained_while_a_decided_replacement_is_held_back(seed, monkeypatch):
+def test_machine_can_be_drained_while_the_replacement_of_another_node_is_delayed(seed, monkeypatch):
     with started(seed, nodes=5) as run:
         drained = run.cluster.node("n4")
         left = len(drained.replica.owned) // 2 * (seed % 2)  # odd seeds publish between transfers
@@ -296,7 +300,9 @@ GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[FollowingRun], None], str
 
 @pytest.mark.parametrize("is_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("guard", GUARDS)
-def test_node_is_wrongly_replaced_only_without_the_guard(guard, is_removed, monkeypatch):
+def test_node_is_replaced_unsafely_only_if_a_safety_check_is_removed(
+    guard, is_removed, monkeypatch
+):
     owner, changes, fault, reason = GUARDS[guard]
     if is_removed:
         monkeypatch.setattr(owner, guard, is_down if guard == "is_gone" else lambda *_: "")
@@ -308,7 +314,7 @@ def test_node_is_wrongly_replaced_only_without_the_guard(guard, is_removed, monk
 
 
 @pytest.mark.slow
-def test_replacing_two_owners_of_a_partition_blocks_its_exact_keys(monkeypatch):
+def test_replacing_two_replicas_of_a_partition_blocks_its_linearizable_keys(monkeypatch):
     monkeypatch.setattr(checks, "owners_lack_data", lambda *_: "")
     monkeypatch.setattr(checks, "owners_lack_votes", lambda *_: "")
     monkeypatch.setattr(
@@ -324,7 +330,7 @@ def test_replacing_two_owners_of_a_partition_blocks_its_exact_keys(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_writes_on_two_machines_that_are_cut_off_survive_only_with_the_guard(
+def test_writes_held_only_by_two_cut_off_machines_are_lost_without_the_last_copy_check(
     is_removed, monkeypatch
 ):
     if is_removed:

@@ -21,7 +21,7 @@ NO_FAULTS = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 
 @pytest.mark.parametrize("seed", [*range(3), 2000171, 2001600, 2002517, 2003009])
-def test_waits_and_renewals_are_right_under_faults(seed):
+def test_waits_for_key_changes_and_ttl_renewals_stay_linearizable_under_faults(seed):
     result = run_waiting(seed)
     assert result.ok, result.wrong
 
@@ -40,7 +40,7 @@ def test_checker_detects_bugs_in_waiting_for_a_key(monkeypatch, where, name, bro
     assert any(found in text for text in run_waiting(1, NO_FAULTS).wrong)
 
 
-def test_late_wake_up_is_found_in_a_run_with_slow_disks_and_frequent_snapshots(monkeypatch):
+def test_checker_detects_a_waiting_client_that_is_woken_late_even_with_slow_disks(monkeypatch):
     plan = replace(NO_FAULTS, real_storage=True, append_us=20_000, sync_us=60_000)
     assert run_waiting(1, plan).ok
 
