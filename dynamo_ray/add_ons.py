@@ -1,4 +1,4 @@
-"""Registers the exact keys of the add-ons, which restores keep whole and the Redis port protects.
+"""Recognises the keys in which add-ons keep their state, for restores and the Redis port.
 
     first_seen   dynamo-ray:first-seen:…                               first_seen/logic/keys.py
     Redis        dynamo-ray:script:SHA1                                redis/commands/scripts.py
@@ -52,7 +52,7 @@ AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.IT
 
 
 def kind_of(key: bytes) -> KeyKind | None:
-    """Return the kind of key that has such a name, or None if no add-on has one."""
+    """Return which kind of add-on key `key` is, judging by its name, or None for a user's key."""
     if key.startswith(PREFIX):
         if key.startswith(ID_PREFIX):
             return KeyKind.SET_ID
@@ -83,7 +83,7 @@ def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
 
 
 def is_value_of(kind: KeyKind, value: bytes) -> bool:
-    """Return whether LangGraph has written `value`, given the AMBIGUOUS kind of its key."""
+    """Return whether `value` has the format that LangGraph stores in keys of this `kind`."""
     if kind is KeyKind.HEAD:
         return _is_head(value)
     if kind is KeyKind.TURN:
@@ -95,7 +95,7 @@ def is_value_of(kind: KeyKind, value: bytes) -> bool:
 
 
 def _is_head(value: bytes) -> bool:
-    """Return whether a value is, in msgpack, (format, (a thread's id, an area, …))."""
+    """Return whether `value` begins like the msgpack record in a LangGraph thread's main key."""
     if len(value) < 6 or value[0] != 0x92 or value[2:4] != b"\xdc\x00":
         return False
     start = 6 + _LENGTH_BYTES.get(value[5], 0)
@@ -108,7 +108,7 @@ def _is_hex(text: bytes, digits: int) -> bool:
 
 
 def composite_of_root(key: bytes) -> bytes | None:
-    """Return an id of the composite whose root is `key`, or None if it is not a root."""
+    """Return the id of the multi-key object (set, thread, item) with root key `key`, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_ID:
         return set_of_log(logs_of(key.removeprefix(ID_PREFIX)))
@@ -118,7 +118,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the composite of which `key` is a part, or None if it is not a part."""
+    """Return the id of the multi-key object (set, thread, item) with data in `key`, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -129,9 +129,9 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether this root changes whenever a part is added.
+    """Return whether a multi-key object's root key is rewritten whenever the object gains a key.
 
-    That of a set does not. Its version only tells coordinators whether their cache is valid.
+    The root of a `first_seen` set is not. Its version only validates the coordinators' caches.
     """
     return not root.startswith(ID_PREFIX)
 

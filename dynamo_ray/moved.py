@@ -164,7 +164,7 @@ class Moved(MetaPathFinder, Loader):
         return ModuleSpec(name, self, loader_state=new) if new and find_spec(new) else None
 
     def get_code(self, name: str) -> CodeType:
-        """Let `python -m` run an old path, as members of earlier releases do."""
+        """Return code that runs a moved module, since older releases call `python -m OLD_PATH`."""
         run = f"import runpy; runpy.run_module({_new_path(name)!r}, run_name='__main__')"
         return compile(run, name, "exec")
 
@@ -195,6 +195,6 @@ def keep_names(package: str, *modules: str) -> None:
 
 
 def remember() -> None:
-    """Install the hook. It comes first, or a moved package's files would be loaded twice."""
+    """Install the import hook for old paths ahead of all others, so no module is loaded twice."""
     if not any(isinstance(one, Moved) for one in sys.meta_path):
         sys.meta_path.insert(0, Moved())

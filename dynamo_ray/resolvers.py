@@ -44,7 +44,7 @@ class _BytesSibling(bytes):
 
 
 def conflict_of(siblings: Sequence[Sibling[Any]], key: bytes | None = None) -> ConflictError:
-    """Return the error for these siblings, whose `siblings` can be passed to a resolver."""
+    """Return a ConflictError whose attribute `siblings` can be passed to a resolver."""
     if not all(isinstance(one.value, bytes) for one in siblings):
         return ConflictError(siblings, key)
     distinct = [_BytesSibling(value) for value in dict.fromkeys(one.value for one in siblings)]

@@ -134,7 +134,7 @@ def test_ray_tests_are_ordered_last(tmp_path: Path) -> None:
     assert done.stdout.index("test_b") < done.stdout.index("test_a")
 
 
-def test_seeds_and_rewrite_are_options(tmp_path: Path) -> None:
+def test_pytest_accepts_the_options_seeds_and_rewrite(tmp_path: Path) -> None:
     source = """
         def test_options(seeds, rewrite):
             assert (len(seeds), rewrite) == (7, True)

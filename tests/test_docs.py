@@ -117,7 +117,7 @@ def test_every_environment_variable_is_documented() -> None:
     assert read <= set(re.findall(r"^\| `(\w+)` \|", SETTINGS, re.MULTILINE))
 
 
-def test_guards_table_matches_tests(rewrite: bool) -> None:
+def test_documented_table_of_safeguards_matches_the_mutation_tests(rewrite: bool) -> None:
     """`pytest tests/test_docs.py --rewrite` updates the table."""
     cells = []
     for rule in sorted({guard.rule for guard in GUARDS}):
@@ -136,7 +136,7 @@ def test_guards_table_matches_tests(rewrite: bool) -> None:
     assert list(rows(table)) == cells
 
 
-def test_drills_table_matches_existing_drills() -> None:
+def test_documented_table_of_faults_matches_the_chaos_tests() -> None:
     """faults.md has one row for each chaos drill, and no row reports a lost write."""
     chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
@@ -254,7 +254,7 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert (ROOT / "dynamo_ray" / path).exists(), f"{page} names {path}"
 
 
-def test_each_promise_and_each_rule_names_its_test() -> None:
+def test_each_documented_guarantee_and_invariant_names_its_test() -> None:
     text, table = PAGES["docs/internals/invariants.md"].split("## Promises")
     rules = re.split(r"\n(?:- \*\*|### )", text)[1:]
     assert len(rules) >= 30

@@ -59,7 +59,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
 
 
 @pytest.mark.parametrize(("error", "builtin", "retryable", "numbers"), ALL)
-def test_error_has_builtin_type_retryable_flag_and_numbers(
+def test_each_error_has_its_builtin_base_class_retryable_flag_and_attributes(
     error: DynamoError, builtin: type[Exception], retryable: bool, numbers: dict[str, object]
 ) -> None:
     assert isinstance(error, DynamoError) and isinstance(error, builtin)
@@ -76,7 +76,7 @@ def test_error_can_be_pickled_without_loss(error: DynamoError) -> None:
     assert {name: value for name, value in vars(back).items() if name != "failures"} == plain
 
 
-def test_every_error_class_is_covered() -> None:
+def test_every_error_class_has_a_test_case() -> None:
     classes = {
         one
         for one in vars(errors).values()

@@ -99,7 +99,7 @@ def test_client_names_load_neither_ray_nor_arrow(use: str) -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_program_that_runs_servers_may_use_the_names_of_release_0_5(tmp_path: Path) -> None:
+def test_membership_attributes_keep_their_names_from_release_0_5(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(
             tmp_path, nodes=1, coordinators=1, settings=Settings(1, 1, 1)

@@ -97,7 +97,9 @@ def pyright(files):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("checker", [mypy, pyright])
-def test_exactly_the_mistakes_are_reported(checker, tmp_path, monkeypatch):
+def test_type_checkers_accept_documented_examples_and_report_each_planted_mistake(
+    checker, tmp_path, monkeypatch
+):
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # it would look for a newer release
     # The project's strict options reuse the cache of `make lint`, so each file relaxes them.
     head = "# mypy: allow-untyped-defs, allow-untyped-calls, allow-any-generics\n"

@@ -1,4 +1,4 @@
-"""Registers the methods that add-ons give to clients. Each class here is a base of one client.
+"""Mixins that give the client classes the methods of add-ons, such as `shared_set`.
 
 An add-on states what it needs from the client as a Protocol, and gets it through `_raw`.
 """
@@ -9,16 +9,16 @@ from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 class AsyncClientAddOns(AsyncSharedValues):
-    """The base of AsyncClient, which calls `_check_plain` before it writes a key in `_opened`."""
+    """Adds `shared_set` and the like to AsyncClient, and checks that no put overwrites one."""
 
 
 class ClientAddOns(SharedValues):
-    """The base of Client."""
+    """Adds `shared_set`, `shared_dict` and `shared_flag` to Client."""
 
 
 class AsyncExactAddOns(AsyncFirstSeen):
-    """The base of AsyncExactKeys."""
+    """Adds `first_seen` and `forget_seen` to AsyncExactKeys."""
 
 
 class ExactAddOns(FirstSeen):
-    """The base of ExactKeys."""
+    """Adds `first_seen` and `forget_seen` to ExactKeys."""

@@ -75,7 +75,7 @@ def keys_bytes(keys: Sequence[Key]) -> Sequence[bytes]:
 
 
 def _are_plain_keys(keys: Collection[Any]) -> bool:
-    """Return whether all keys are bytes or all are valid str, without Python code for each."""
+    """Return whether all keys are bytes or all are valid str, without a slow Python loop."""
     types = types_of(keys)
     if types == {str}:
         with suppress(UnicodeEncodeError):
@@ -85,7 +85,7 @@ def _are_plain_keys(keys: Collection[Any]) -> bool:
 
 
 class InvalidValue(NamedTuple):
-    """Stands for a value of a multi-key call that the codec has refused."""
+    """A placeholder for a value that the codec could not encode, in a multi-key call."""
 
     error: BadRequestError
 
@@ -108,7 +108,7 @@ def value_bytes(value: Any) -> bytes:
 
 
 def explain_swap(error: DynamoError, value: Any, context: Any) -> None:
-    """Reword the error of a put, if its value and its context have changed places."""
+    """Reword a put's error if the caller seems to have swapped the value and the context."""
     if context is not None and isinstance(value, bytes):
         with suppress(MalformedStateError):
             decode_clock(value[CLOCK_AT:])
@@ -313,7 +313,7 @@ def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
 
 
 def closing_s_of(wait_s: float) -> float:
-    """Return the `wait_s` of `close` as a time that locks and event loops accept."""
+    """Convert the `wait_s` argument of `close` to seconds that are valid as a lock's time-out."""
     return min(max(0.0, seconds_of("wait_s", wait_s)), MAX_CLOSING_S)
 
 

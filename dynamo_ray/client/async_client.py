@@ -108,7 +108,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 
     @property
     def _raw(self: AsyncClient[Any]) -> AsyncClient:
-        """This client without its codec."""
+        """A view of this client that reads and writes plain bytes, bypassing its codec."""
         return self if self._coding is BYTES else self.with_options(codec=bytes)
 
     async def get(
@@ -417,7 +417,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 
 
 def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_closed: bool) -> str:
-    """Return the `repr` of a client, without a request."""
+    """Return the `repr` of a client, without contacting the cluster."""
     parts = []
     with contextlib.suppress(ValueError):  # the config has a newer format
         parts += [repr(client.session.config.name)] if client else []

@@ -34,7 +34,7 @@ UPDATE_PAUSE_S = 0.1
 
 
 class BaseClient:
-    """The steps from which AsyncClient and the add-ons build their calls. Values are bytes."""
+    """The low-level reads and writes of bytes on which AsyncClient and the add-ons are built."""
 
     def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
         super().__init__()
@@ -172,9 +172,9 @@ class BaseClient:
         raise unknown
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return the options that changes of a shared value must share to be sent together.
+        """Return (options, time limit, queueing limit) for a change of a shared set, dict or flag.
 
-        Also return the overall time limit of a change, if any, and how long it may be queued.
+        Only changes with equal options are batched. The limits are in seconds; None means no limit.
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)
@@ -193,7 +193,7 @@ class BaseClient:
         return UpdateLock(self._shared.turns, key)
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Await `wait()`. A client in a caller's thread passes it to the event loop instead."""
+        """Await `wait()`. CallerThreadClient overrides this to run it in the background loop."""
         return await wait()
 
 

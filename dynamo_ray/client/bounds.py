@@ -36,7 +36,7 @@ def memory_limit() -> int:
 
 
 def bounded(given: Iterable[T]) -> Iterator[T]:
-    """Iterate without reading ahead. Raises BadRequestError after more items than a list holds."""
+    """Iterate lazily; raise BadRequestError once a list of the items could not fit in memory."""
     items = iter(given)
 
     def parts() -> Iterator[Iterable[T]]:
@@ -63,7 +63,7 @@ def read_distinct(
 
 
 class _Distinct:
-    """Distinct items. While most are new, their number is estimated from a sample of their hashes.
+    """Collects distinct items. While duplicates are rare, it only estimates the count, by sampling.
 
     Filling a dict of millions takes several times as long as reading them, and may be in vain.
     """
@@ -96,7 +96,7 @@ class _Distinct:
 def read_dict(
     given: Any, item_bytes: int, check: Callable[[Sized], object] = len
 ) -> dict[Any, Any]:
-    """Return `dict(given)`, for a mapping or pairs. `check` may refuse it as it grows."""
+    """Return `dict(given)`, for a mapping or pairs. `check` can reject a partial result."""
     held: dict[Any, Any] = {}
 
     def add(chunk: Any) -> None:
@@ -143,9 +143,9 @@ def read_into(
     add: Callable[[list[Any]], object],
     kept_bytes: Callable[[list[Any]], int] = text_bytes,
 ) -> None:
-    """Call `add` with each chunk of `given`. Raises BadRequestError once they cannot fit.
+    """Pass `given` to `add` in chunks. Raises BadRequestError if the items cannot fit in memory.
 
-    Each item by which `add` makes `held` grow counts as `item_bytes`, and as its share of what
+    `add` stores items in `held`. Each is assumed to take `item_bytes`, plus its share of what
     `kept_bytes` returns for the chunk.
     """
     items, step, size, limit = iter(given), 16, 0, 0
@@ -166,7 +166,7 @@ def read_into(
 
 
 def check_length(given: object, item_bytes: int) -> None:
-    """Raise BadRequestError if `given` has a length, and so many items cannot fit."""
+    """Raise BadRequestError if `given` has more items than can fit in memory."""
     if isinstance(given, Sized):
         try:
             size = len(given) * item_bytes

@@ -32,7 +32,7 @@ R = TypeVar("R", bound=Read)
 
 
 class Coding:
-    """The conversions of a client without a codec, whose values are bytes."""
+    """Passes values through as bytes, for a client without a codec."""
 
     codec: codecs.Codec[Any] | None = None
     encode: Callable[[Any], bytes] = staticmethod(value_bytes)
@@ -52,7 +52,7 @@ class Coding:
         return self.codec and (lambda row: (row[0], self.result(*row)))
 
     def outcomes(self, *results: Any) -> dict[Key, Any]:
-        """Return `outcomes_of(*results)` or raise its error, with all values decoded."""
+        """Return a multi-key call's decoded results by key. Raises BatchError if any key failed."""
         try:
             outcomes: dict[Key, Any] = outcomes_of(*results)
         except BatchError as error:
@@ -66,7 +66,7 @@ class Coding:
     def changed(
         self, key: Key, found: Read, change: Change, resolver: Resolver[Any] | None = None
     ) -> Any:
-        """Call the function of an update, and return the bytes to write, or None to delete."""
+        """Call the user's `update` callback; return the bytes to write, or None to delete."""
         return change(value_to_update(found, resolver) if isinstance(found, Found) else found.value)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -77,13 +77,13 @@ BYTES = Coding()
 
 
 def coding_of(codec: Any) -> Coding:
-    """Return the conversions for a `codec` argument. Raises BadRequestError if it is invalid."""
+    """Return the Coding for a `codec` argument. Raises BadRequestError if it is invalid."""
     chosen = codecs.codec(codec)
     return BYTES if chosen == codecs.codec(bytes) else ObjectCoding(chosen)
 
 
 class ObjectCoding(Coding):
-    """The conversions of a client with a codec."""
+    """Encodes a client's values and decodes its results with a codec."""
 
     codec: codecs.Codec[Any]
 

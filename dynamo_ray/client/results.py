@@ -135,7 +135,7 @@ class Found(FoundBase, Generic[V_co]):
     - `values`: all distinct concurrent values, in the same order for every reader.
     - `context`: pass it to a put to replace only the values that were read. It is valid even if the
       key does not exist.
-    - `degraded`: True if fewer than R owners answered and stand-ins made up the quorum. The result
+    - `degraded`: True if fewer than R owners answered and fallback nodes filled in. The result
       may then be stale or incomplete.
     """
 

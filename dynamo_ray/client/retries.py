@@ -20,7 +20,7 @@ async def retried(
     also: tuple[type[DynamoError], ...] = (),
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> T:
-    """Return the result of `call`. Retry retryable errors, and those in `also`, for `for_s`."""
+    """Await `call`, retrying for `for_s` seconds after retryable errors and those in `also`."""
     while True:
         try:
             return await call()

@@ -52,7 +52,7 @@ class TimeBudget:
             self.spend(runtime.monotonic() - began)
 
     def step_s(self, usual_s: float | None = None) -> float | None:
-        """Return the time-out that `step` would yield."""
+        """Return the time-out in seconds for the call's next step, without using up any budget."""
         return usual_s if self._left_s is None else max(MIN_STEP_S, self._left_s)
 
     def spend(self, seconds: float) -> None:

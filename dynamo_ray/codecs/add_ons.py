@@ -1,4 +1,4 @@
-"""Registers the values that an add-on encodes and merges itself, for gets, scans and dumps."""
+"""Tells gets, scans and dumps how to recognise and merge shared sets, dicts and flags (CRDTs)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dynamo_ray.resolvers import Sibling
 
 
 class MergingType(NamedTuple):
-    """A type of value in ordinary keys whose siblings merge, without a resolver or codec."""
+    """The functions of a value type whose siblings merge without a resolver, such as a CRDT."""
 
     magic: bytes  # begins every such value
     matches: Callable[[bytes], bool]

@@ -1,4 +1,4 @@
-"""numpy arrays and scalars in the objects format. numpy is imported only for such a value."""
+"""Encodes numpy arrays and scalars for the "objects" codec. numpy is imported only if needed."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class Converter:
 
 @dataclass
 class Leaf(Converter):
-    """A type that the objects format stores as it is."""
+    """Checks a value whose type needs no conversion for storage, such as int or datetime."""
 
     kind: type
 
@@ -63,7 +63,7 @@ class Leaf(Converter):
 
 @dataclass
 class Array(Leaf):
-    """A numpy array whose annotation names a dtype."""
+    """Checks that a numpy array has the dtype in its annotation."""
 
     scalar: type
 
@@ -75,7 +75,7 @@ class Array(Leaf):
 
 @dataclass
 class Choice(Converter):
-    """A Literal."""
+    """Converts a value of a `Literal[...]` type, which must be one of `choices`."""
 
     choices: tuple[Any, ...]
 
@@ -90,7 +90,7 @@ class Choice(Converter):
 
 @dataclass
 class EnumMember(Converter):
-    """An enum, stored as the member's value. Some pydantic models hold that value themselves."""
+    """Stores an enum member as its value. With `accepts_values`, also accepts the bare value."""
 
     kind: type[Enum]
     accepts_values: bool
@@ -104,7 +104,7 @@ class EnumMember(Converter):
 
 @dataclass
 class Collection(Converter):
-    """A list, set or tuple of any length."""
+    """Converts a list, set or variable-length tuple, item by item."""
 
     kinds: tuple[type, ...]
     item: Converter
@@ -120,7 +120,7 @@ class Collection(Converter):
 
 @dataclass
 class FixedTuple(Converter):
-    """A tuple with one type for each position."""
+    """Converts a tuple with one type for each position."""
 
     items: list[Converter]
 
@@ -134,7 +134,7 @@ class FixedTuple(Converter):
 
 @dataclass
 class Dictionary(Converter):
-    """A dict with one type for its keys and one for its values."""
+    """Converts a dict with one type for its keys and one for its values."""
 
     key: Converter
     item: Converter
@@ -151,7 +151,7 @@ class Dictionary(Converter):
 
 @dataclass
 class OneOf(Converter):
-    """A union. The first member that accepts a value converts it."""
+    """Converts a value of a union type, using the first alternative that accepts it."""
 
     members: list[Converter]
     is_optional: bool
@@ -171,7 +171,7 @@ class OneOf(Converter):
 
 
 def construct(make: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-    """Call a constructor or validator of the program, and report its refusal as a mismatch."""
+    """Call a user's constructor or validator, and turn its errors into MismatchError."""
     try:
         return make(*args, **options)
     except (ValueError, TypeError, AssertionError, AttributeError, LookupError) as error:

@@ -120,7 +120,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
 
 
 class _Tagged(tuple[Any, ...]):
-    """A tag and its fields. Compared by identity, so that two keys of a dict never merge."""
+    """An encoded (type tag, *fields). Compared by identity, so distinct dict keys stay distinct."""
 
     __hash__ = object.__hash__
     __eq__ = object.__eq__

@@ -18,7 +18,7 @@ _UNKNOWN = Converter()
 
 
 class Record(Converter):
-    """A TypedDict, and the base class of the other records."""
+    """Converts a TypedDict. Also the base of the converters for other types with named fields."""
 
     def __init__(self) -> None:
         # Filled in later, because a field can refer to its own record.
@@ -37,7 +37,7 @@ class Record(Converter):
 
 
 class Instance(Record):
-    """A record that is an instance of its own class."""
+    """The base of the converters that store an instance of the class `kind` as a dict."""
 
     def __init__(self, kind: Any) -> None:
         super().__init__()
@@ -59,7 +59,7 @@ class Instance(Record):
 
 
 class Dataclass(Instance):
-    """A dataclass or a NamedTuple. `parameters` are those of its constructor."""
+    """Converts a dataclass or a NamedTuple. `parameters` are those of its constructor."""
 
     def __init__(self, kind: Any, parameters: set[str]) -> None:
         super().__init__(kind)
@@ -84,7 +84,7 @@ class Dataclass(Instance):
 
 
 class Model(Instance):
-    """A pydantic model, stored by field name. Its aliases and serializers are not used."""
+    """Converts a pydantic model by field name, without its aliases and serializers."""
 
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__
@@ -103,7 +103,7 @@ class Model(Instance):
 
 @dataclass
 class PydanticField(Converter):
-    """A type in a model that only pydantic knows, such as a URL, stored in its JSON form."""
+    """Converts a field whose type only pydantic knows, such as a URL, via its JSON form."""
 
     adapter: Any
 

@@ -1,4 +1,4 @@
-"""Times and time zones in the objects format."""
+"""Encodes times and time zones for the "objects" codec."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _zone_names() -> set[str]:
 
 
 def to_fields(value: datetime | time) -> list[Any]:
-    """Return the local time, the fold and the zone of `value`."""
+    """Return the local time, the `fold` attribute and the time zone of `value`."""
     return [value.replace(tzinfo=None).isoformat(), value.fold, _from_zone(value.tzinfo)]
 
 

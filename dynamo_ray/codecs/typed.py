@@ -31,8 +31,8 @@ _QUALIFIERS = {"Annotated", "Final", "Required", "NotRequired", "ReadOnly"}
 class TypedCodec:
     """Encodes the values of one type in the objects format.
 
-    `reads_back` says that a union or a validator could change or refuse a value on the way back,
-    so that `encode` must try it.
+    `reads_back` is True if a union or a validator could change or refuse a value during decoding.
+    `encode` then decodes its own output, to check that the value round-trips.
     """
 
     name: str
@@ -83,7 +83,7 @@ def _is_model(kind: type) -> bool:
 
 
 class _Scope(typing.NamedTuple):
-    """The place of an annotation: its field, the type variables, and the model that has it."""
+    """The context of a type annotation: its field, bound type variables and pydantic model."""
 
     field: str
     variables: dict[Any, Any]
@@ -264,7 +264,7 @@ def _parts(value: Any) -> dict[Any, Any] | None:
 
 
 def _check_same(value: Any, back: Any, path: str) -> None:
-    """Raise BadRequestError unless `back` equals `value`, also in its arrays and NaNs."""
+    """Raise BadRequestError unless the decoded copy `back` equals `value`. NaNs are equal."""
     if type(value) is list and objects.PLAIN.issuperset(map(type, value)):
         if type(back) is list and value == back:
             return

@@ -91,7 +91,7 @@ def hold(lock: Any) -> Any:
         return None
 
 
-def test_every_client_method_is_covered() -> None:
+def test_every_client_method_has_a_deadline_test() -> None:
     names = {name for name in dir(dynamo_ray.Client) if not name.startswith("_")} - NO_CALLS
     exact = {f"exact.{name}" for name in dir(ExactKeys) if not name.startswith("_")}
     assert names | exact == CALLS.keys()
@@ -202,7 +202,7 @@ def check_closing(attempt: Callable[[], list[End]]) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("place", PLACES)
-def test_each_call_ends_in_time(site: Site, place: str) -> None:
+def test_each_blocking_call_ends_within_its_timeout(site: Site, place: str) -> None:
     client = site.clients[0]
     check(lambda names: PLACES[place]([partial(called, CALLS[name], client) for name in names]))
 
@@ -286,7 +286,7 @@ async def together(names: Iterable[str], client: Any) -> list[End]:
 
 
 @pytest.mark.extended
-def test_each_awaited_call_ends_in_time(site: Site) -> None:
+def test_each_async_call_ends_within_its_timeout(site: Site) -> None:
     client = site.awaited[0]
     check(lambda names: site.threaded.run(together(names, client)))
 

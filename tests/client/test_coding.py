@@ -60,7 +60,7 @@ async def rows_of(scan):
 
 
 @with_both_clients("plain", "exact")
-async def test_every_call_converts_values(client, raw, key):
+async def test_every_client_method_applies_the_codec(client, raw, key):
     for count in range(5):  # later calls take the fast path
         await client.put(key, {"n": count})
         assert (await client.get(key)).value == {"n": count}
@@ -74,7 +74,7 @@ async def test_every_call_converts_values(client, raw, key):
 
 
 @with_both_clients("plain", "exact")
-async def test_only_a_missing_key_is_false(client, raw, key):
+async def test_get_result_is_falsy_only_if_the_key_is_missing(client, raw, key):
     for one, empty in ((client, 0), (raw, b"")):
         assert not await one.get(key)
         await one.put(key, empty)
@@ -148,7 +148,7 @@ async def test_siblings_in_a_conflict_error_work_as_bytes_and_in_resolvers(clien
 
 
 @with_both_clients()
-async def test_context_in_the_place_of_the_value_is_recognised(client, raw, key):
+async def test_error_explains_swapped_value_and_context_arguments(client, raw, key):
     context = (await raw.put(key, b"1")).context
     for one, value in ((raw, b"2"), (client, [2])):
         with pytest.raises(ValueError, match=r"put\(key, value, context\)"):
@@ -174,7 +174,7 @@ async def test_exact_waits_and_failed_conditions_have_decoded_values(exact, raw,
 
 
 @with_both_clients()
-async def test_calls_with_formats_of_their_own_ignore_the_codec(client, raw, key):
+async def test_counters_first_seen_and_shared_sets_ignore_the_codec(client, raw, key):
     assert await client.exact.add(key, 2) == 2
     assert await client.exact.first_seen(["a", "a"], name=key) == [True, False]
     if isinstance(client, dynamo_ray.AsyncClient):
@@ -286,7 +286,7 @@ def test_union_of_lists_of_arrays_has_each_array_once():
     assert [one.tolist() for one in union] == [[0, 0], [1, 1]]
 
 
-def test_union_tells_nested_types_apart_and_has_equal_records_once():
+def test_union_resolver_distinguishes_nested_1_from_true_and_merges_equal_dataclasses():
     record = make_dataclass("Record", ["scores"])
     lists = [[(one,), record(numpy.array([numpy.nan, 1]))] for one in (1, True)]
     union = dynamo_ray.union_of_sets([dynamo_ray.Sibling(one, 0) for one in lists])

@@ -28,7 +28,7 @@ class Large:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", CALLS)
-def test_context_of_a_finished_call_is_released(tmp_path, name):
+def test_context_variables_of_a_finished_call_are_freed(tmp_path, name):
     async def call(client):
         HELD.set(large := Large())
         await CALLS[name](client)

@@ -129,7 +129,7 @@ def low_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("call", COLLECTION_CALLS.values(), ids=COLLECTION_CALLS)
-def test_endless_collections_are_refused_at_the_limit(client, where, low_limit, call):
+def test_endless_iterators_are_refused_at_the_memory_limit(client, where, low_limit, call):
     async def call_async():
         async with await dynamo_ray.connect_async(**where) as connected:
             await call(connected)
@@ -139,7 +139,7 @@ def test_endless_collections_are_refused_at_the_limit(client, where, low_limit, 
             run()
 
 
-def test_other_endless_arguments_are_refused(client, low_limit):
+def test_endless_iterators_are_refused_as_set_operands_and_as_addresses(client, low_limit):
     for method in ("union", "symmetric_difference", "difference", "intersection", "isdisjoint"):
         with pytest.raises(BadRequestError, match="do not fit in"):
             getattr(client.shared_set("s"), method)(endless())
@@ -155,14 +155,14 @@ def test_iterator_of_long_items_is_refused_by_its_bytes(client, monkeypatch):
         client.shared_dict("d").update(endless(lambda n: (str(n), bytes(100_000))))
 
 
-def test_collections_in_memory_have_no_limit(client, low_limit):
+def test_collections_that_are_already_in_memory_are_exempt_from_the_size_limit(client, low_limit):
     keys = list(map(str, range(100)))
     for given in (keys, set(keys), dict.fromkeys(keys).keys()):
         assert len(client.get_many(given)) == 100
     assert len(client.get_many(np.array(keys[:10], object))) == 10
 
 
-def test_put_many_takes_a_mapping_by_its_items(client):
+def test_put_many_reads_a_mapping_through_its_items_method(client):
     class Encoding(dict):
         def items(self):
             return ((key, value.upper()) for key, value in super().items())
@@ -171,14 +171,14 @@ def test_put_many_takes_a_mapping_by_its_items(client):
     assert client.get(key).value == b"VALUE"
 
 
-def test_shared_dict_takes_a_mapping_as_dict_does(client):
+def test_shared_dict_update_reads_a_mapping_with_repeated_keys_like_dict(client):
     headers, fields = message_from_string("a: first\na: last\n"), client.shared_dict(fresh())
     fields.update(headers)
     assert fields.read() == dict(headers) == {"a": "first"}
 
 
 @pytest.mark.extended
-def test_long_iterator_is_accepted_if_it_fits(client):
+def test_long_iterator_is_accepted_if_it_fits_in_memory(client):
     many, items = 5_100_000, client.shared_set(fresh())
     assert list(client.get_many(repeat("k", many))) == ["k"]
     items.update(repeat(1, many))
@@ -194,7 +194,7 @@ def test_repeated_keys_count_less_towards_the_memory_limit(monkeypatch):
         bounds.read_distinct(iter(keys), bounds.KEY_BYTES)
 
 
-def test_shared_values_stop_reading_at_their_own_limit(client, monkeypatch):
+def test_shared_set_and_dict_refuse_an_endless_iterator_at_their_item_limit(client, monkeypatch):
     monkeypatch.setattr(contents, "BLOCK", 100)
     with pytest.raises(BadRequestError, match="can add at most"):
         client.shared_set("s").update(endless())
@@ -214,7 +214,7 @@ def test_memory_limit_for_arguments_respects_ulimit(monkeypatch):
     assert bounds.memory_limit() == 12345
 
 
-def test_lack_of_memory_while_reading_is_a_refusal(client):
+def test_memory_error_while_reading_an_argument_refuses_the_call(client):
     with pytest.raises(BadRequestError, match="pass them in batches"):
         client.get_many(endless(lambda n: bytes(2**60 if n == 50 else n)))
 

@@ -40,7 +40,7 @@ class FakeStore:
 
 
 @pytest.mark.parametrize("limit", [1, 2, 7, None])
-def test_live_keys_behind_many_deleted_ones_need_few_pages(
+def test_prefix_search_past_many_deleted_keys_needs_few_pages(
     monkeypatch: pytest.MonkeyPatch, limit: int | None
 ) -> None:
     held = FakeStore()
@@ -79,7 +79,7 @@ class Pages:
         return list(range(first, first + 10)) if first < 100 else []
 
 
-def test_tasks_that_share_a_range_get_each_key_once() -> None:
+def test_tasks_that_share_a_key_iterator_get_each_key_once() -> None:
     async def read() -> None:
         pages = Pages()
         rows = AsyncRange(ScanCursor(b"", None, None, False, None, None), pages.more)
@@ -108,7 +108,7 @@ def test_tasks_that_share_a_range_get_each_key_once() -> None:
 
 
 @pytest.mark.parametrize("takes_part", [False, True])
-def test_best_incomplete_range_reply_is_used(
+def test_prefix_search_without_a_quorum_uses_the_most_complete_reply(
     monkeypatch: pytest.MonkeyPatch, takes_part: bool
 ) -> None:
     """The last retry has the least time left, so an earlier reply may be more complete."""
@@ -133,7 +133,7 @@ def test_best_incomplete_range_reply_is_used(
 
 
 @pytest.mark.parametrize("with_values", [False, True])
-def test_interrupted_range_read_can_continue(
+def test_interrupted_prefix_search_can_continue(
     monkeypatch: pytest.MonkeyPatch, with_values: bool
 ) -> None:
     """A page that finishes loading after a KeyboardInterrupt is not lost."""

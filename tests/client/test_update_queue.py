@@ -104,7 +104,7 @@ def test_lock_granted_to_an_interrupted_thread_is_released() -> None:
     run_scenario(scenario)
 
 
-def test_lock_that_ends_while_it_is_awaited_is_not_kept() -> None:
+def test_update_that_gives_up_while_queued_leaves_the_key_unlocked() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         interrupted = UpdateLock(turns, b"hot")
@@ -130,7 +130,7 @@ def test_new_update_does_not_overtake_a_waiting_one() -> None:
     run_scenario(scenario)
 
 
-def test_lock_that_ends_just_before_another_is_queued_is_passed_on() -> None:
+def test_update_gets_a_lock_that_was_released_just_before_it_queued() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         following = UpdateLock(turns, b"hot")

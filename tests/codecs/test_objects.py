@@ -213,7 +213,7 @@ def test_huge_length_fields_allocate_no_memory() -> None:
     assert peak_bytes(decode, data) < 500_000
 
 
-def test_schema_whose_columns_share_one_long_name_is_refused() -> None:
+def test_arrow_schema_that_inflates_by_reusing_one_long_column_name_is_refused() -> None:
     data = bytearray(streamed(pa.schema([("x" * 5000, pa.int8()), ("y", pa.int8())]).empty_table()))
     columns = data.index(struct.pack("<I", 2)) + 4
     struct.pack_into("<I", data, columns + 4, struct.unpack_from("<I", data, columns)[0] - 4)
@@ -251,7 +251,7 @@ def test_code_of_extension_type_is_not_run() -> None:
 @pytest.mark.parametrize(
     "value", [TABLE, {(1, 2**70): [np.ones(2), np.int8(1), {datetime(2020, 1, 1, tzinfo=UTC)}]}]
 )
-def test_damage_raises_only_value_errors(value: Any) -> None:
+def test_decoding_corrupted_bytes_raises_only_value_errors(value: Any) -> None:
     data, chance = encode(value), random.Random(1)
     for size in range(len(data)):
         with pytest.raises(ValueError):

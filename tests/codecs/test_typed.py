@@ -206,7 +206,7 @@ NEWER = codec(Item).encode(Item("a", Size.SMALL))
 
 
 @pytest.mark.parametrize("old", [Twin, create_model("Old", name=str)])
-def test_field_that_a_rewrite_would_erase_is_refused(old: type) -> None:
+def test_decoding_refuses_a_stored_field_that_the_type_lacks(old: type) -> None:
     with pytest.raises(ValueError, match="has the field 'size'"):
         codec(old).decode(NEWER)
 
@@ -225,7 +225,9 @@ def test_field_that_a_rewrite_would_erase_is_refused(old: type) -> None:
         ),
     ],
 )
-def test_old_program_keeps_newer_fields(old: type, rename: Any) -> None:
+def test_older_type_preserves_unknown_fields_when_it_rewrites_a_value(
+    old: type, rename: Any
+) -> None:
     rewritten = codec(old).encode(rename(codec(old).decode(NEWER)))
     assert codec(Item).decode(rewritten) == Item("b", Size.SMALL)
 

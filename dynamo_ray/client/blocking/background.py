@@ -126,7 +126,7 @@ class BackgroundLoop:
 
     @property
     def may_lend(self) -> bool:
-        """Whether callers may use a connection themselves, which blocks their real thread."""
+        """Whether calling threads may do socket I/O themselves. False under gevent or eventlet."""
         return not green.is_patched()
 
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:

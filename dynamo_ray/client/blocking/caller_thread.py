@@ -34,7 +34,7 @@ class CallerThreadClient(AsyncClient):
         self._locks: list[UpdateLock] = []
 
     def run(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `operation`, which may use only the steps that are replaced here."""
+        """Run `operation` without an event loop. It may await only methods overridden here."""
         try:
             operation(self).send(None)
         except StopIteration as ended:

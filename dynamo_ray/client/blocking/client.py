@@ -318,7 +318,7 @@ class Client(ClientAddOns, Generic[V]):
 
     @property
     def _raw(self: Client[Any]) -> Client:
-        """This client without its codec."""
+        """A view of this client that reads and writes plain bytes, bypassing its codec."""
         return self if self._coding is BYTES else self.with_options(codec=bytes)
 
     @documented_like(AsyncClient.close)
@@ -364,7 +364,7 @@ class Client(ClientAddOns, Generic[V]):
         return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
 
     def _run_here(self, operation: Operation, timeout_s: float | None = None) -> Any:
-        """Like `_run`, but in the calling thread if its requests can take the fast path there."""
+        """Run an async operation in the calling thread if possible, else in the background loop."""
         inner = self._shared.held.get(os.getpid())
         client, direct = (None, None) if inner is None else (inner.client, inner.direct)
         if client is None or direct is None or "trace" in self._options or is_exiting():

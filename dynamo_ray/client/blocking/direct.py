@@ -34,7 +34,7 @@ DEFAULTS = GET_ARGUMENTS | DELETE_ARGUMENTS | {"resolver"}
 
 @dataclass(eq=False)
 class DirectCalls:
-    """The single-key operations of one blocking client. Each returns None if it was not sent.
+    """Sends single-key operations from the calling thread. A method returns None if it cannot.
 
     `arguments` are a call's keyword arguments, and `defaults` are those of `Client.with_options`.
     """
@@ -100,7 +100,7 @@ class DirectCalls:
     ) -> Written | None:
         """Send a put or delete whose arguments have been checked.
 
-        If the event loop takes it over, `resume` gets its future there, and returns the context.
+        If the write falls back to the event loop, `resume(future)` runs there to get its context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))
@@ -151,7 +151,7 @@ class _Waiter:
         return future
 
     def wait(self, connection: Connection) -> Call:
-        """Make the event loop take the operation over, and return its call there."""
+        """Hand the unfinished operation to the background loop; return a handle to wait on."""
         if self._adopted.empty():
             self._background.soon(connection.reclaim)
         return self._adopted.get()

@@ -41,7 +41,7 @@ def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
 
 
 class BlockingClient(Protocol):
-    """The interface through which a synchronous Client's parts call it."""
+    """The methods of the synchronous Client that its helpers, such as `client.exact`, call."""
 
     _coding: Coding
     _options: dict[str, Any]

@@ -66,7 +66,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
 
     @property
     def _raw(self: AsyncExactKeys[Any]) -> AsyncExactKeys:
-        """The same keys without the codec."""
+        """A view of this API that reads and writes plain bytes, bypassing the codec."""
         return self if self._coding is BYTES else AsyncExactKeys(self._prepare)
 
     def _with_timeout(self, timeout_s: float | None) -> AsyncExactKeys[V]:

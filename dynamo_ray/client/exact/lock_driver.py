@@ -1,4 +1,4 @@
-"""Sends the requests of one lock (core/client/lock.py) from a task of its own.
+"""Acquires, renews and releases a distributed lock (core/client/lock.py) in a separate task.
 
 Cancelling a caller therefore never interrupts a write, whose outcome is needed to free the lock.
 """
@@ -45,7 +45,7 @@ class LockKeys(Protocol):
 
 
 class LockDriver:
-    """One use of a lock. Any thread may read its state; its coroutines run in the client's loop."""
+    """Acquires, renews and releases a lock once, in the client's loop. Any thread may query it."""
 
     def __init__(self, key: bytes, value: bytes, terms: Terms) -> None:
         self.key = key
@@ -114,7 +114,7 @@ class LockDriver:
                 task.result()
 
     async def abandon(self, exact: LockKeys) -> None:
-        """Begin a release, and return at once."""
+        """Start releasing the lock in the background, without waiting."""
         self._give_up()
         self._start(exact)
 
@@ -187,7 +187,7 @@ class LockDriver:
             waiting.cancel()
 
     async def _sleep(self, most_s: float | None, *tasks: asyncio.Task[Any]) -> None:
-        """Return when the machine's state may have changed, or one of the tasks has ended."""
+        """Wait until the lock's state may have changed, or one of the tasks has ended."""
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sleepers[woken] = None
         limit_s = None if most_s is None else max(MIN_TIMER_S, min(most_s, CLOCK_CHECK_S))

@@ -36,12 +36,12 @@ class _BaseLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is held. It turns False before the lease expires, without a request."""
+        """Whether the lock is held. A local check, which turns False before the lease expires."""
         return self._driver.is_held
 
     @property
     def left_s(self) -> float:
-        """The seconds until the lease can expire. After failed renewals, the time left to stop."""
+        """The seconds until the lease can expire. If renewals fail, stop work within this time."""
         return self._driver.left_s
 
     @property

@@ -121,7 +121,7 @@ class ExactWrites(OperationKind):
 
 
 def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound[Any]:
-    """Convert the result of a get, which has the fields of an ExactResult."""
+    """Convert a get's raw (outcome, version, value, ms left) to the public ExactFound."""
     _, version, value, left_ms = result
     return ExactFound(value, version, left_ms / 1000 if left_ms and value is not None else None)
 

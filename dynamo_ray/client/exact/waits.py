@@ -1,4 +1,4 @@
-"""Runs the waits of a session for changes of exact keys (core/client/waits.py).
+"""Performs the reads and long polls behind a session's `exact.wait` calls (core/client/waits.py).
 
 The polls use a connection of their own, because the others may be lent to threads that do not read
 them (single_requests.py). It is open only while the session waits, and for a short time after.
@@ -34,7 +34,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """A client that has waits on a shared session. Closing it ends them."""
+    """A client with `exact.wait` calls in progress, which end when it is closed."""
 
     closed: bool
 
@@ -79,7 +79,7 @@ class SessionWaits:
             self._schedule()
 
     def end_closed(self) -> None:
-        """End the waits of the clients that have been closed."""
+        """End the `exact.wait` calls of the clients that have been closed."""
         for waiters in [some for caller, some in self._waiters.items() if caller.closed]:
             for waiter in waiters:
                 _fail(waiter, ClosedError("the client was closed during the wait; connect again"))
@@ -161,7 +161,7 @@ class SessionWaits:
         self._schedule()
 
     async def _connect(self) -> None:
-        """Choose a coordinator for the polls, if possible another one than before."""
+        """Choose a coordinator for the long polls, preferably not the previous one."""
         session, before = self._session, self._chosen
         old = {one.name for one in serving(session.view) if published_level(one) < Level.MORE_EXACT}
         able = [one for name, one in session.channels.named().items() if name not in old]

@@ -102,7 +102,7 @@ class ExactWriter:
     async def _write_all(
         self, writes: Mapping[Key, ExactWrite], timeout_s: float | None
     ) -> list[Any]:
-        """Return the result or the error of each write. The mapping has the keys as given."""
+        """Return the result or the error of each write. `writes` is keyed by the user's keys."""
         shared, in_flight, options = self._prepare(timeout_s)
         results: dict[Key, Any] = {}
         left = list(writes)

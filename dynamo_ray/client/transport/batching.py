@@ -26,7 +26,7 @@ IsAwaited = Callable[[int], bool]
 
 
 class DefaultTimeout(float):
-    """The cluster's default time-out. It stays the default, even if that setting changes."""
+    """Marks a time-out that the user did not choose, which follows the cluster's setting."""
 
 
 class BatchOptions(NamedTuple):
@@ -39,7 +39,7 @@ class BatchOptions(NamedTuple):
     def overridden(
         self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
     ) -> BatchOptions:
-        """Return these options with a caller's arguments. `name` is that of the quorum argument."""
+        """Return a copy with a call's non-None arguments applied. `name` is "r" or "w"."""
         if quorum is None and strict is None and timeout_s is None:
             return self
         request = RequestOptions(

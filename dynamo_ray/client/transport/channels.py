@@ -59,8 +59,8 @@ OpenChannel = Callable[[MemberRecord], Channel]
 class Channels:
     """The open channels to coordinators, and the order in which requests try them.
 
-    There is a channel to every coordinator, unless they run on several machines and `ring` is
-    given, a function that returns the current ring. Then core/client/locality.py chooses some.
+    Normally there is a channel to every coordinator. On several machines, core/client/locality.py
+    chooses a subset, provided that `ring` is given: a function that returns the current ring.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Count single-key operations, and begin to route by key if there are many."""
+        """Count operations; at a high rate, send each key to a coordinator near its data."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
@@ -188,14 +188,14 @@ class Channels:
         return self._open.get(name)
 
     def faults_of(self, name: str) -> tuple[bool, bool]:
-        """Return whether a coordinator is known to be unreachable, and whether to be unhealthy."""
+        """Return (is unreachable, is unhealthy) for the coordinator called `name`."""
         channel = self._open.get(name)
         if channel is not None and (channel.connected or not self.is_spread):
             return not channel.connected, channel in self._unhealthy
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return how long a ping on this channel may take, or infinity if that is not tracked."""
+        """Return the slowest recent ping on this channel in seconds, or infinity if not tracked."""
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
         name = self._names.get(channel) if is_only_suspect else None
@@ -208,7 +208,7 @@ class Channels:
         return bool(self._table)
 
     def for_key(self, key: bytes) -> Channel | None:
-        """Return the channel to the coordinator beside an owner of `key`, if routing by key.
+        """Return the channel to a coordinator on a machine that stores `key`, if routing by key.
 
         May be called from any thread.
         """
@@ -255,7 +255,7 @@ class Channels:
         return [best, *[one for one in ordered if one is not best]]
 
     def _spare_channels(self) -> list[Channel]:
-        """Return two healthy channels, if necessary from those that serve only certain keys."""
+        """Return two healthy channels for failover, preferring the client's usual ones."""
         healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
         return list(islice(healthy, 2))  # the usual channels come first in `_names`
 

@@ -1,4 +1,4 @@
-"""The timer that ends the wait of queued operations and of queued changes of shared values."""
+"""A timer that times out operations while they wait in a client's queue."""
 
 from __future__ import annotations
 

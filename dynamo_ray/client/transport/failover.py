@@ -59,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return how long a small request waits for a reply before a ping, and then for the ping."""
+    """Return the seconds of silence before a coordinator is pinged; also the ping's time-out."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 

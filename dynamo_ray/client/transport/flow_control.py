@@ -187,7 +187,7 @@ class FlowControl:
             self._check_idle()
 
     def begin_burst(self) -> None:
-        """Count as busy until `end_burst`, because a batch will follow."""
+        """Treat the client as busy until `end_burst`, so that the next operations are batched."""
         self._bursts += 1
         self.on_busy(True)
 
@@ -197,7 +197,7 @@ class FlowControl:
 
     @property
     def is_congested(self) -> bool:
-        """True if requests wait for room in the window."""
+        """True if requests wait for room in the congestion window."""
         return bool(self._held)
 
     @property

@@ -54,7 +54,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the sender for `key` if its connection is lent. Runs in a caller's thread."""
+        """Return the sender for `key` if the calling thread may use its connection directly."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -62,7 +62,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the sender that a blocking caller last found unavailable, or None."""
+        """Return the sender whose connection a blocking caller last failed to borrow, or None."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

@@ -232,7 +232,7 @@ class OperationKind(ABC):
     ) -> list[Any]:
         """Send many operations, and return the result or the error of each.
 
-        `since` is when the call began. `results_of` replaces the method `results`.
+        `since` is when the call began. `results_of`, if given, extracts the results from a reply.
         """
         since = self._traffic.loop.time() if since is None else since
         if refused := self._refused(columns):

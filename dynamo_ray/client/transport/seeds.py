@@ -1,4 +1,4 @@
-"""The connections through which a client fetches the view while it can reach no coordinator."""
+"""Connections to seed addresses, from which a client without a coordinator learns the members."""
 
 from __future__ import annotations
 

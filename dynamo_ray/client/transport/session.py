@@ -111,7 +111,7 @@ class Session:
         self._find = self._find or other._find
 
     async def open(self, timeout_s: float, members_only: bool = False) -> None:
-        """Fetch the view from any member, then connect to a coordinator unless `members_only`.
+        """Learn the membership, then connect to a coordinator unless `members_only`.
 
         Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
         """
@@ -277,14 +277,14 @@ class Session:
         return self._config
 
     def placement(self) -> Placement:
-        """Return the owners of all slots according to this session's view of the cluster."""
+        """Return the owners of all partitions according to this session's view of the cluster."""
         return placed(self.config, self.view)
 
     def _ring(self) -> Ring | None:
         return None if isinstance(self._config, ValueError) else self.placement().ring
 
     async def _refresh(self) -> bool:
-        """Fetch the view from a coordinator, or else from a seed. Return whether one answered."""
+        """Fetch the membership from a coordinator or a seed; return whether one answered."""
         channels, seeds = self.channels.ordered(), self._seed_peers
         ordered = sorted([*channels, *seeds.peers], key=self.channels.is_unhealthy)
         source = await self._ask_for_view(ordered)

@@ -62,7 +62,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Lend the current connection to blocking callers, if they want it and it is idle."""
+        """Allow blocking callers to use the idle connection in their own threads, on request."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
@@ -77,7 +77,7 @@ class SingleRequests:
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
-        """Take back all lent connections. Their operations continue on the slow path."""
+        """Take connections back from calling threads; the event loop finishes their operations."""
         for connection in tuple(self._channels):
             connection.reclaim()
 
@@ -129,7 +129,7 @@ class SingleRequests:
             self._traffic.single_sender = self.sender
 
     def _open_sender(self, channel: Channel | None) -> Any:
-        """Return the channel's sender with the current time-outs, or None if it can have none."""
+        """Return the channel's C sender, with updated time-outs, or None if it is unavailable."""
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None

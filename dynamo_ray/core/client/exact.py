@@ -10,7 +10,9 @@ only after a refusal (rule known-outcomes). Each request tells the owners which 
 that they can forget them.
 
 The Python client batches in client/transport/batching.py instead of a BatchQueue, because its exact
-and ordinary keys share one congestion window.
+and ordinary keys share one congestion window. Its requests cross the network, so after a TRANSIENT
+refusal it resends the same ids (attempts.py), and takes new ones only if `is_id_refused`.
+`first_seen` batches keys in log segments, and is idempotent, so it also repeats unknown outcomes.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def setup(tmp_path):
             yield made
 
 
-def test_most_operations_need_no_event_loop_and_all_are_counted(setup):
+def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(setup):
     before, waits = setup.requests_counted(), 0
     for number in range(200):
         key, value = b"%d" % (number % 20), b"%d" % number
@@ -152,7 +152,9 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("threads", [1, 3])
-def test_results_are_right_while_the_loop_interrupts_caller_threads(setup, threads, monkeypatch):
+def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(
+    setup, threads, monkeypatch
+):
     """Another thread wakes the loop at random moments, about once per operation."""
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
     is_done, rng = threading.Event(), random.Random(1)
@@ -183,7 +185,9 @@ def test_event_loop_takes_back_the_embedded_coordinator_of_an_idle_client(setup)
     assert not setup.requests.sender or not setup.requests.sender.has_socket
 
 
-def test_loop_notices_a_closed_connection_that_caller_threads_read(setup, monkeypatch):
+def test_event_loop_notices_the_loss_of_a_connection_that_calling_threads_borrowed(
+    setup, monkeypatch
+):
     """The loop's wait is made endless, so that only the closed socket can wake it."""
     waits, first = setup.inner.background.loop._waits, setup.owners(b"key")[0]
     endless, real = threading.Event(), waits._has_events
@@ -208,7 +212,7 @@ def test_loop_notices_a_closed_connection_that_caller_threads_read(setup, monkey
     assert time.monotonic() < began + 10
 
 
-def test_caller_thread_reads_exact_keys(setup):
+def test_linearizable_get_runs_in_the_calling_thread(setup):
     exact = setup.client.exact
     written = exact.put("key", b"exact")
     wait(lambda: setup.adopted(exact.get, "key") == 0)

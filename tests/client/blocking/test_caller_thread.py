@@ -44,7 +44,7 @@ def test_update_needs_no_event_loop_and_keeps_options_context_and_expiry(setup):
     assert put.ttls_ms == [absolute_ttl(EXPIRY_MS)]
 
 
-def test_write_of_unknown_outcome_is_repeated_with_its_id_and_stays_unknown(setup):
+def test_timed_out_update_is_resent_with_the_same_id_and_raises_maybe_applied(setup):
     codes = iter([Code.UNKNOWN])
     answer(setup, lambda: PutDone([None], [Failure(0, next(codes, Code.TOO_MANY_SIBLINGS), 2, 1)]))
     with pytest.raises(OperationTimeoutError) as raised:

@@ -400,7 +400,7 @@ def test_listed_keys_can_be_passed_to_batch_calls(client: dynamo_ray.Client) -> 
         assert list(keys.keys(name)) == []
 
 
-def test_threads_that_share_a_range_get_each_key_once(client: dynamo_ray.Client) -> None:
+def test_threads_that_share_a_key_iterator_get_each_key_once(client: dynamo_ray.Client) -> None:
     name = fresh()
     client.put_many({f"{name}:{number}": b"x" for number in range(300)})
     for found in (client.keys(name), client.scan(name)):

@@ -131,7 +131,7 @@ def blocked_loop(setup):
         may_run.set()
 
 
-def test_operations_need_no_event_loop(setup):
+def test_single_blocking_operations_bypass_the_event_loop(setup):
     with blocked_loop(setup):
         client, one = setup.client, setup.coordinator
         assert client.put("clé", b"value", ttl_s=2).context == b"context"
@@ -147,7 +147,7 @@ def test_operations_need_no_event_loop(setup):
 
 
 @pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")
-def test_long_reply_needs_no_event_loop_unless_it_is_very_long(setup):
+def test_calling_thread_reads_a_large_reply_itself_up_to_a_size_limit(setup):
     state = os.urandom(5 << 20)
     setup.coordinator.answer = lambda asked: GetDone([state[: int(asked.keys[0])]], [b"s"], False)
     with blocked_loop(setup):
@@ -156,7 +156,7 @@ def test_long_reply_needs_no_event_loop_unless_it_is_very_long(setup):
     assert setup.client.get(str(len(state)))._state == state
 
 
-def test_exact_get_is_the_same_on_the_fast_and_the_slow_path(setup):
+def test_linearizable_get_gives_the_same_result_in_c_and_in_python(setup):
     one = setup.coordinator
     one.answer = lambda message: ExactDone([0], [7], [b"value"], [1500])
     found = [setup.client.exact.get("key")]
@@ -166,7 +166,7 @@ def test_exact_get_is_the_same_on_the_fast_and_the_slow_path(setup):
     assert one.asked[0] == one.asked[1]
 
 
-def test_refused_exact_get_is_retried_as_an_exact_get(setup):
+def test_refused_linearizable_get_is_still_linearizable_when_retried(setup):
     replies = [Refused(Code.OVERLOADED, "busy"), ExactDone([0], [0], [None], [0])]
     setup.coordinator.answer = lambda message: replies.pop(0)
     assert not setup.client.exact.get("key").found
@@ -367,7 +367,7 @@ def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
 @pytest.mark.extended
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
-def test_callers_get_their_own_replies_while_the_loop_takes_the_connection_back(
+def test_replies_reach_the_right_threads_while_the_event_loop_reclaims_their_connection(
     setup, threads, monkeypatch
 ):
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)

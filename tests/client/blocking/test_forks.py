@@ -78,7 +78,7 @@ def ray(cluster: Threaded, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
 
 
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
-def test_a_client_by_name_works_after_a_fork(options: dict[str, Any]) -> None:
+def test_client_connected_by_cluster_name_works_after_a_fork(options: dict[str, Any]) -> None:
     key = fresh()
     with dynamo_ray.connect("carts", **options) as client:
         client.put(key, b"parent")

@@ -116,7 +116,9 @@ with client.exact.lock("fork") as lock:
 
 
 @pytest.mark.extended
-def test_forked_child_leaves_the_lock_alone_and_an_exit_handler_can_lock(client, address):
+def test_forked_child_does_not_release_parents_lock_and_exit_handlers_can_take_locks(
+    client, address
+):
     words = [sys.executable, "-Wignore::DeprecationWarning", "-c", PROGRAM.format(address=address)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=100)
     assert (done.stdout, done.stderr) == ("child False\nparent True True\nat exit True\n", "")

@@ -105,7 +105,7 @@ async def test_lock_renewals_keep_the_fencing_token_and_a_waiter_times_out(exact
 
 
 @served
-async def test_holder_is_told_before_the_lock_expires_and_keeps_it_while_it_stops(exact):
+async def test_holder_learns_of_failed_renewals_with_time_to_stop_before_the_lock_expires(exact):
     for renewals in ([refuse] * 999, [lose_reply] * 999, [delay_reply(1.6)]):
         began = runtime.monotonic()
         with pytest.raises(LockLostError, match="could not be renewed"):
@@ -187,7 +187,7 @@ async def test_cancelled_waiter_never_takes_the_lock(exact):
 
 
 @served
-async def test_errors_are_retried_only_while_waiting_can_help(exact):
+async def test_lock_retries_temporary_errors_until_its_wait_ends_but_not_permanent_ones(exact):
     await hold(Faulty(exact, put=[refuse] * 20).lock())
     with pytest.raises(UnavailableError):
         await hold(Faulty(exact, put=[refuse] * 99).lock(wait_s=1))
@@ -207,7 +207,7 @@ async def test_lock_that_expires_after_its_with_block_raises_no_error(exact):
 
 
 @served
-async def test_lock_is_renewed_with_puts_while_members_lack_renewals(exact):
+async def test_lock_is_renewed_with_puts_if_the_cluster_is_too_old_for_renew(exact):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
         await hold((old := Faulty(exact)).lock(), 4.5)

@@ -70,7 +70,7 @@ def test_renew_many_reports_each_key(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_renewal_is_applied_once_and_gives_the_ttl_a_drift_margin() -> None:
+def test_resent_renewal_is_applied_once_and_its_ttl_allows_for_clock_drift() -> None:
     renewal = ExactOperation(Kind.RENEW, None, None, 500, ID)
     content, result = apply(Content(b"v", 3, 100, has_no_margin=True), renewal)
     assert content[:4] == (b"v", 4, 500, ID) and not content.has_no_margin
@@ -85,7 +85,7 @@ def test_coordinator_rejects_a_malformed_renewal(value, ttl_ms) -> None:
         from_fields(request.KIND, to_fields(request))
 
 
-def test_node_rejects_operations_of_a_later_feature_level() -> None:
+def test_node_rejects_operations_that_only_a_newer_release_supports() -> None:
     request = Operate([b"k"], [0], [99], [None], [None], [0], [ID])
     assert len(to_fields(request)) == OPERATE_FIELDS
     with pytest.raises(BadMessageError, match="feature level"):
@@ -105,7 +105,9 @@ def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeyp
     run(scenario())
 
 
-def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, monkeypatch) -> None:
+def test_old_node_rejects_a_renewal_even_if_its_release_is_not_yet_known(
+    tmp_path, monkeypatch
+) -> None:
     """An old node would run the renewal as a put of no value, which deletes the key."""
     handle = server.NodeServer.on_message
 
@@ -130,7 +132,9 @@ def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, mon
     run(scenario())
 
 
-def test_old_coordinator_fails_only_the_renewals(tmp_path: Path, monkeypatch) -> None:
+def test_coordinator_of_an_old_release_refuses_renewals_but_serves_other_operations(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
 
     async def scenario() -> None:

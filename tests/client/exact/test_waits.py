@@ -234,7 +234,7 @@ async def all_slots_move(cluster):
         all_slots_move,
     ],
 )
-def test_wait_is_idle_again_after_a_fault_and_then_wakes_promptly(tmp_path, fault):
+def test_wait_stops_sending_reads_after_a_fault_and_still_notices_the_next_write(tmp_path, fault):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact, after=(await writer.put("k", b"old")).version)
@@ -297,7 +297,7 @@ def test_wait_ends_if_one_replica_reports_a_write_and_another_hangs(tmp_path):
     run(scenario())
 
 
-def test_stale_owner_causes_no_polling(tmp_path):
+def test_outdated_replica_does_not_make_a_wait_poll(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             stale = cluster.owners_of(b"k")[2]
@@ -313,7 +313,7 @@ def test_stale_owner_causes_no_polling(tmp_path):
     run(scenario())
 
 
-def test_time_out_that_is_shorter_than_a_read_does_not_blame_the_cluster(tmp_path):
+def test_wait_with_a_tiny_timeout_raises_a_timeout_error_not_unavailable(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, exact, _):
             with pytest.raises(OperationTimeoutError, match="not seen to change after version 0"):
@@ -337,7 +337,9 @@ def test_time_out_without_a_majority_says_that_the_key_is_unavailable(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("lacks", ["node level", "coordinator level", "memory"])
-def test_wait_polls_slowly_if_the_cluster_cannot_watch(tmp_path, monkeypatch, lacks):
+def test_wait_polls_slowly_if_the_cluster_cannot_send_change_notifications(
+    tmp_path, monkeypatch, lacks
+):
     if lacks == "memory":
         monkeypatch.setattr(long_polls, "MAX_BYTES", long_polls.ENTRY_BYTES + 1)
     else:
@@ -406,7 +408,7 @@ def eventually(condition):
         time.sleep(0.01)
 
 
-def test_blocking_wait_leaves_the_fast_path_to_other_threads(blocking):
+def test_other_threads_still_use_the_fast_path_during_a_blocking_wait(blocking):
     cluster, client, threads = blocking
     waited = threads.submit(client.exact.wait, "k", after=0, timeout_s=7200)
     eventually(lambda: watched(cluster))

@@ -64,7 +64,7 @@ class Slow:
 
 
 @pytest.mark.parametrize("most", [1 << 30, 300_000])
-def test_load_beyond_timeout_is_processed_without_errors(most: int) -> None:
+def test_backlog_that_outlasts_the_default_timeout_is_processed_without_errors(most: int) -> None:
 
     async def scenario() -> None:
         session = Slow(pace=10e6, most=most)
@@ -309,7 +309,7 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
     run(scenario())
 
 
-def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
+def test_batch_calls_and_merged_gets_succeed_after_some_keys_are_refused_for_overload() -> None:
     async def scenario() -> None:
         session = PartlyBusySession({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]

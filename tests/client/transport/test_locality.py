@@ -82,7 +82,7 @@ def test_client_has_four_connections_except_while_it_is_busy(monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [None, 0.5], ids=["fast path", "slow path"])
-def test_busy_client_sends_a_key_to_the_coordinator_beside_its_owner(timeout_s):
+def test_busy_client_sends_a_key_to_a_coordinator_on_a_machine_that_stores_it(timeout_s):
     with cluster_of(9) as cluster:
         make_busy(cluster)
         ring = cluster.placement.ring
@@ -100,7 +100,7 @@ def test_clients_outside_the_cluster_find_the_nearest_zone():
 
 
 @pytest.mark.extended
-def test_client_changes_coordinators_within_its_zone_and_then_leaves_the_zone():
+def test_client_fails_over_to_another_zone_only_after_all_local_coordinators_died():
     with cluster_of(9) as cluster:
         cores = {server.record: core for core, server in cluster.coordinators.items()}
         zones = []
@@ -195,7 +195,7 @@ def test_pipelined_operations_each_get_their_own_result(fault, count):
 
 
 @pytest.mark.extended
-def test_all_clients_send_a_first_seen_set_to_one_coordinator():
+def test_all_clients_choose_the_same_coordinator_for_one_deduplication_set():
     with cluster_of(9, 6) as cluster:
         firsts = call(cluster, lambda client: client.exact.first_seen(["a", "b"], name="set"))
         assert sum(map(sum, firsts)) == 2
@@ -206,7 +206,7 @@ def test_all_clients_send_a_first_seen_set_to_one_coordinator():
 
 
 @pytest.mark.extended
-def test_view_is_sent_again_only_after_a_change(monkeypatch):
+def test_membership_is_resent_to_a_client_only_after_it_changed(monkeypatch):
     replies, reply = [], ViewReplies.reply
     with cluster_of(3) as cluster:
         monkeypatch.setattr(ViewReplies, "reply", lambda *a: replies.append(reply(*a)) or reply(*a))

@@ -328,7 +328,9 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
 
 @needs_fast_path
 @ways
-def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> None:
+def test_callers_answered_in_one_batch_have_their_next_operations_batched_too(
+    is_fast: bool,
+) -> None:
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
             one.answer = lambda message: PutDone([b"context"] * len(message.keys))

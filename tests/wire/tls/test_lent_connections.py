@@ -149,14 +149,14 @@ class TestBlockingClient:
         yield made
         made.close()
 
-    test_no_event_loop = staticmethod(direct.test_operations_need_no_event_loop)
+    test_no_event_loop = staticmethod(direct.test_single_blocking_operations_bypass_the_event_loop)
     test_close_notify = staticmethod(
         direct.test_caller_thread_sends_nothing_on_a_connection_that_has_closed
     )
     test_signal = staticmethod(direct.test_signal_handler_may_use_the_client_while_the_caller_waits)
     test_fork = staticmethod(direct.test_forked_child_does_not_use_the_connection_of_its_parent)
     test_takeovers = staticmethod(
-        direct.test_callers_get_their_own_replies_while_the_loop_takes_the_connection_back
+        direct.test_replies_reach_the_right_threads_while_the_event_loop_reclaims_their_connection
     )
 
     @pytest.mark.parametrize("cut", [3, -1])
@@ -219,7 +219,7 @@ class TestCallerThreads:
                 yield made
 
     test_no_event_loop = staticmethod(
-        caller_io.test_most_operations_need_no_event_loop_and_all_are_counted
+        caller_io.test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts
     )
 
     def test_results_are_right_while_the_loop_takes_sockets_back_from_callers(
