@@ -1,4 +1,4 @@
-"""Reaches a cluster through Ray, for the commands that start or stop members or need its secret."""
+"""Connects to a cluster through Ray, for commands that manage actors or need the cluster secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Escapes the characters with which stored data could command a terminal or reorder its text."""
+"""Escapes control characters, so that printing stored data cannot manipulate the terminal."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ def escaped(text: str) -> str:
 
 
 def json_text(value: Any, indent: int | None = None) -> str:
-    """Return `value` as JSON in which all control characters are escaped, but letters are not."""
+    """Return `value` as JSON, with control characters escaped and other Unicode left as it is."""
     text = json.dumps(value, indent=indent, ensure_ascii=False, default=str)
     return CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

@@ -49,7 +49,7 @@ class UsageError(CommandError):
 
 @contextmanager
 def explaining(interrupted: str, timed_out: str = "") -> Iterator[None]:
-    """Turn Ctrl-C or a timeout in a long change into a CommandError that says what to do next."""
+    """Turn Ctrl-C or a timeout in the block into a CommandError with the given advice."""
     try:
         yield
     except KeyboardInterrupt as error:

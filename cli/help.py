@@ -67,7 +67,7 @@ class Command(_Sections, TyperCommand):
 
 
 class Group(_Sections, TyperGroup):
-    """A group that lists its commands by section, and suggests others for an unknown one."""
+    """A command group whose help has sections, and which suggests fixes for mistyped commands."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         order = ("", *SECTIONS)
@@ -91,7 +91,7 @@ def paths_of(group: Any) -> list[str]:
 
 
 def _suggestions(group: str, word: str, paths: list[str]) -> list[str]:
-    """Return the commands that `word` may mean. `group` is what was typed before it."""
+    """Suggest commands for the unknown `word`, typed after the command group `group`, if any."""
 
     def ending_in(words: Iterable[str]) -> list[str]:
         return [path for last in words for path in paths if path.split()[-1] == last]

@@ -1,1 +1,1 @@
-"""The commands and output that belong to add-ons: the Redis port and shared values."""
+"""The commands and output for two add-ons: the Redis port, and shared values (CRDTs)."""

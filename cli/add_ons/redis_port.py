@@ -70,7 +70,7 @@ def redis(
 
 
 def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus | None:
-    """Set a cluster's Redis port, asking first if that closes one. Return None for --dry-run."""
+    """Set the Redis port, with confirmation if an open port closes. Return None for --dry-run."""
     before = cluster.set_redis_port(port, dry_run=True)
     plan = f"set the Redis port of cluster {cluster.name} to {port}"
     if before.port not in (None, port):
@@ -85,7 +85,7 @@ def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus |
 
 
 def summary(status: RedisStatus) -> str:
-    """Return one line with the URLs and the use of a Redis port that is on."""
+    """Return one line with the Redis port's URLs and its numbers of connections and commands."""
     where = ", ".join(status.urls) or f"port {status.port}, not listening"
     connections = f"{status.connections:,} connection{'s' * (status.connections != 1)}"
     return f"{where}  {connections}  {status.commands:,} command{'s' * (status.commands != 1)}"

@@ -1,4 +1,4 @@
-"""How commands show shared sets, dicts and flags, and protect them from plain writes."""
+"""Prints shared values (CRDT sets, dicts and flags), and protects them from `put` and `delete`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TYPE_NAMES: dict[type, str] = {frozenset: "set", dict: "dict", bool: "flag"}
 
 
 class Shown(NamedTuple):
-    """A value of a key, prepared for output."""
+    """One of a key's concurrent values (siblings), decoded for printing if it is a CRDT."""
 
     sibling: Sibling
     is_shared: bool = False
@@ -33,7 +33,7 @@ class Shown(NamedTuple):
 
     @property
     def text(self) -> bytes:
-        """A shared value's contents as one line of JSON, or any other value byte for byte."""
+        """The bytes to print: one line of JSON for a CRDT, and otherwise the stored value."""
         if not self.type_name:
             return self.sibling.value
         return json_text(self.contents).encode()
@@ -46,7 +46,7 @@ class Shown(NamedTuple):
 
 
 def shown_siblings(found: Found) -> list[Shown]:
-    """Return a key's siblings for output, with those of a shared value merged into one."""
+    """Return a key's concurrent values for printing, with the states of a CRDT merged into one."""
     from dynamo_ray.crdt.payloads import compacted
 
     siblings = [_shown(sibling) for sibling in compacted(found.siblings)]
@@ -62,12 +62,12 @@ def distinct_texts(siblings: list[Shown]) -> list[bytes]:
 
 
 def is_conflict(siblings: list[Shown]) -> bool:
-    """Return whether a key has several values. All siblings of a shared value count as one."""
+    """Return whether a key has conflicting values. Concurrent states of a CRDT count as one."""
     return len({None if one.is_shared else one.sibling.value for one in siblings}) > 1
 
 
 def problem_of(siblings: list[Shown]) -> str:
-    """Return why the key's shared value cannot be read, or "" if there is no such problem."""
+    """Return why the CRDT in a key's `siblings` cannot be decoded, or "" if nothing is wrong."""
     return next((one.problem for one in siblings if one.problem), "")
 
 
@@ -110,7 +110,7 @@ def _name_for_json(name: Any) -> str:
 async def check_plain_write(
     client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
 ) -> bool | None:
-    """Raise CommandError if writing `value` to `key` (None deletes it) would harm a shared value.
+    """Raise CommandError if a put of `value`, or a delete (None), would destroy a CRDT at `key`.
 
     Returns whether the key has a value. Returns None if the key was not read, because a write must
     not depend on a read quorum.

@@ -1,4 +1,4 @@
-"""Decompresses the input of `load` as a stream, in the formats that table writers use."""
+"""Decompresses the input of `load` as a stream: gzip, zstd, Hadoop's Snappy and other formats."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _inflated(file: BinaryIO) -> Iterator[bytes]:
 
 
 def _hadoop_blocks(codec: str, size_of: Callable[[bytes], int], file: BinaryIO) -> Iterator[bytes]:
-    """Decompress Hadoop's blocks: each has its plain size, then pieces with their packed sizes."""
+    """Decompress Hadoop's block format: an uncompressed size, then length-prefixed chunks."""
     import pyarrow as pa
 
     def take(count: int) -> bytes:
@@ -102,7 +102,7 @@ def _snappy_size(piece: bytes) -> int:
 
 
 def _lz4_size(piece: bytes) -> int:
-    """Add up the lengths of the literals and matches, because LZ4 does not store their sum."""
+    """Return an LZ4 block's uncompressed size, which it does not store, by parsing the block."""
     size = at = 0
 
     def length(short: int) -> int:

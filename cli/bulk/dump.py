@@ -129,7 +129,7 @@ class Selection(NamedTuple):
 
 @contextmanager
 def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
-    """Yield a writer of the format that the name of `path` asks for. None stands for stdout."""
+    """Yield a writer for the format of `path`'s extension, or of NDJSON to stdout for None."""
     if path is None:
         yield NdJsonSink(sys.stdout.buffer, exact)
         return
@@ -151,7 +151,7 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], selection: Selection
 ) -> int:
-    """Dump the selected keys into `sink`. Return about how many exact keys were left out."""
+    """Dump the selected keys into `sink`. Return about how many linearizable keys were left out."""
     from dynamo_ray.admin.scan import open_reader
 
     is_prefix_scan = selection.exact and bool(selection.prefix)  # its total is unknown

@@ -14,13 +14,13 @@ INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")  # not 007, which would lose its z
 
 
 def partition_of(folders: Iterable[str]) -> dict[str, str | None]:
-    """Return the columns and values that the names of `folders` hold."""
+    """Parse folder names such as `country=de` into {column: value}, skipping other names."""
     found = filter(None, map(FOLDER.fullmatch, folders))
     return {_unescaped(one[1]): None if one[2] == NULL else _unescaped(one[2]) for one in found}
 
 
 def columns_above(path: Path) -> list[str]:
-    """Return the partition columns that the folder `path` and its parents are named after."""
+    """Return the column names in the trailing `column=value` folders of `path`."""
     names = takewhile(FOLDER.fullmatch, reversed(path.parts))
     return list(partition_of(names))[::-1]
 

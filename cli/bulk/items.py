@@ -106,7 +106,7 @@ class UnknownColumnError(UsageError):
 
 
 def is_name(wanted: str, names: Sequence[str]) -> bool:
-    """Return whether `wanted` is one of `names`, and so neither a path nor a list of fields."""
+    """Return whether the user's `wanted` names a column, and is not a path (a.b) or list (a,b)."""
     return f"{wanted}_base64" in names or bool(_matches(wanted, names))
 
 

@@ -196,7 +196,7 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return the reason to refuse a row in which an option changes its meaning, or else ""."""
+        """Return an error text if an option like `--key a.b` is a field name in only some rows."""
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
             if self._are_names.setdefault(wanted, found) != found:
@@ -208,10 +208,10 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Return a row of DynamoDB or MongoDB as plain values, with the note that says so.
+        """Strip DynamoDB's or MongoDB's type wrappers from a row. Return it and a user notice.
 
-        Other rows are returned as they are. So are rows whose key is a path to a type's name, and
-        documents whose key is one plain field, which programs have always got with their wrappers.
+        A row keeps its wrappers if --key names one, as in `id.S`. For compatibility, so does a
+        MongoDB document whose key is a single field without a wrapper.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:

@@ -298,7 +298,7 @@ def _resume_advice(tally: Tally, skipped: int) -> str:
 
 
 class ExactWriter:
-    """An adapter that gives `load` the `put_many` method of a client, but writes exact keys."""
+    """An adapter that gives `load` a `put_many` method which writes exact (linearizable) keys."""
 
     def __init__(self, client: AsyncClient, if_absent: bool) -> None:
         self._client, self._if_absent = client, if_absent
@@ -313,7 +313,7 @@ class ExactWriter:
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
     ) -> None:
-        """Write the items as exact keys. Raises BatchError if some of them fail."""
+        """Write the items as exact (linearizable) keys. Raises BatchError if some writes fail."""
         # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
 
         failures: dict[Any, Any] = {

@@ -58,7 +58,7 @@ def _slot(message: bytearray, table: int, number: int) -> int:
 
 
 def _fields(message: bytearray, slot: int) -> Iterator[int]:
-    """Yield the position of each Arrow field in the vector at `slot`, and of all their children."""
+    """Yield the offsets of the Arrow fields, nested too, in the FlatBuffer vector at `slot`."""
     if slot:
         vector = _target(message, slot)
         for index in range(struct.unpack_from("<I", message, vector)[0]):

@@ -116,7 +116,7 @@ class ParquetSource(Source):
     def _range_index(
         self, writer: WriterMetadata, names: list[str], columns: Columns
     ) -> dict[str, range]:
-        """Return the column, if any, that pandas stored as a mere range in the metadata."""
+        """Return {name: values} of a pandas RangeIndex, which is only in the file's metadata."""
         if writer.range_index is None:
             return {}
         name, values = writer.range_index
@@ -167,7 +167,7 @@ class ParquetSource(Source):
                 yield dict(zip(names, row, strict=True))
 
     def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
-        """Yield batches of rows, each with a batch of the same rows' INT96 times in milliseconds.
+        """Yield pairs: a batch of rows, and its INT96 timestamps read again in milliseconds.
 
         No single unit holds both the range and the precision of INT96 in 64 bits.
         """
@@ -188,7 +188,7 @@ class ParquetSource(Source):
 
 
 def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
-    """Return the Arrow schema that the writer stored, of which pyarrow applies only a part."""
+    """Return the Arrow schema in a Parquet file's metadata, which pyarrow applies only in part."""
     with suppress(*CORRUPT):
         schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))
         return schema if schema.names == names else None

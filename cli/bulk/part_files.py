@@ -146,7 +146,7 @@ def _check_not_a_log(name: str, subject: str) -> None:
 
 
 def _check_table_above(folder: Path) -> None:
-    """Refuse a folder within a table that has a log. Its name need not be COLUMN=VALUE."""
+    """Raise UsageError if `folder` is inside a Delta Lake, Hudi or Iceberg table."""
     inner = folder.resolve()
     logs = [above / "_delta_log" for above in inner.parents]
     # Other programs also have a folder .hoodie. Hudi marks each of its partitions with a file.
@@ -171,7 +171,7 @@ def _is_part(name: PurePosixPath) -> bool:
 
 
 def _missing_parts(manifest: Path, name: PurePosixPath) -> Iterator[Refusal]:
-    """Refuse each part that the manifest of a DynamoDB export lists, but its folder lacks."""
+    """Yield a Refusal for each data file that a DynamoDB export lists but does not contain."""
     try:
         with manifest.open("rb") as lines:
             for line in filter(bytes.strip, lines):

@@ -123,7 +123,7 @@ class InputFile:
         return min(self._counted.count, self.total or self._counted.count)
 
     def seekable(self) -> Path | BinaryIO:
-        """Return the file's path, or a seekable temporary copy if the input is piped or packed."""
+        """Return the file's path, or a seekable temporary copy of piped or compressed input."""
         if self.file is self._packed and self._path != STANDARD_INPUT and self._path.is_file():
             self.close()
             return self._path

@@ -80,7 +80,7 @@ def dynamodb_item(row: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def is_dynamodb_change(row: dict[str, Any]) -> bool:
-    """Return whether `row` is a record of an incremental export, which may be a deletion."""
+    """Return whether `row` is a change record from an incremental DynamoDB export."""
     return "Metadata" in row and isinstance(row.get("Keys"), dict)
 
 
@@ -111,7 +111,7 @@ MONGODB_TYPES: dict[str, Callable[[Any], Any]] = {
 
 
 def mongodb_value(value: Any) -> Any:
-    """Return `value` without the wrappers of Extended JSON: relaxed, canonical or version 1."""
+    """Return `value` without the type wrappers of MongoDB's Extended JSON, such as `$oid`."""
     if isinstance(value, list):
         return [mongodb_value(one) for one in value]
     if not isinstance(value, dict):

@@ -22,7 +22,7 @@ def defaults() -> dict[str, Any]:
 
 
 def parse_settings(texts: Iterable[str]) -> dict[str, Any]:
-    """Return the settings as arguments of `dynamo_ray.start`. Names may lack their group."""
+    """Parse NAME=VALUE texts for `dynamo_ray.start`. A prefix such as `limits.` is optional."""
     from dynamo_ray.core.setting_changes import nested
 
     usual = defaults()

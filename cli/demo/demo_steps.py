@@ -180,7 +180,7 @@ class DemoScript:
         self._sums.update((key, sha256(batch[key]).digest()) for key in written)
 
     async def _results(self, call: Awaitable[Any], keys: int) -> Any:
-        """Await one of the writer's batch calls, measure it, and return its successful results."""
+        """Await a `get_many` or `put_many`, record its time and failures, and return results."""
         self.measures.requests += keys
         started = time.monotonic()
         try:
@@ -210,7 +210,7 @@ class DemoScript:
         await asyncio.gather(self._change_cart(client, victim.name), self._watch(victim))
 
     async def _fill_cart(self, client: AsyncClient, owner: str) -> None:
-        """Put milk and eggs into a shared set, on all its owners, one of which is `owner`."""
+        """Create the demo's cart (a CRDT set) under a key that the node `owner` replicates."""
         for number in range(FIRST_CART, FIRST_CART + CART_CHOICES):
             self._cart_key = f"cart:{number}"
             [place] = await client._ask(WHERE, [self._cart_key.encode()])
@@ -256,7 +256,7 @@ class DemoScript:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """Count the block's call on the cart as a request, and record it if it fails."""
+        """Count the `with` block as one request of the demo, and record an error as a failure."""
         self.measures.requests += 1
         try:
             yield
@@ -367,7 +367,7 @@ def _as_list(*items: str) -> bytes:
 
 
 async def put_counts(client: AsyncClient, token: str) -> tuple[int, int]:
-    """Return how many puts the fast path has answered, and how many were answered in all."""
+    """Return the cluster's number of puts served by the C fast path, and its total of puts."""
     with closing(Collector(client.session, credentials_of(token))) as collector:
         members = (await collector.poll(TIMEOUT_S)).metrics.values()
 

@@ -1,4 +1,4 @@
-"""Command-line support for exact keys: `add`, `renew`, `wait`, and helpers for `--exact`."""
+"""Commands for exact (linearizable) keys: `add`, `renew`, `wait`, and helpers for `--exact`."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def check_kind(
 async def has_value(
     client: AsyncClient, key: str, exact: bool, timeout_s: float | None
 ) -> bool | None:
-    """Return whether the exact or ordinary key has a value, or None if the read fails."""
+    """Return whether `key` (linearizable if `exact`) has a value, or None if the read fails."""
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
         timeout_s = min(timeout_s or PROBE_S, PROBE_S)
@@ -98,7 +98,7 @@ async def add(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Increase the counter in the exact key KEY by N, and print the sum.
+    """Increase the counter in the exact (linearizable) key KEY by N, and print the sum.
 
     A missing key counts as 0. The addition is applied only once, even if the request is retried.
     """
@@ -125,7 +125,7 @@ async def renew(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Give the value of the exact key KEY a new lifetime, and print its new version.
+    """Give the exact (linearizable) key KEY a new lifetime, and print its new version.
 
     If the key has no value, or another version than --if-version, the exit code is 10.
     """
@@ -156,7 +156,7 @@ async def wait(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Wait until the exact key KEY changes, and print its new version.
+    """Wait until the exact (linearizable) key KEY changes, and print its new version.
 
     The version is 0 if the key was deleted or has expired. If the key does not change within
     --timeout, the exit code is 10.

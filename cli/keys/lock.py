@@ -1,7 +1,7 @@
 """The `lock` command, which runs a command under a cluster-wide lock, like flock(1).
 
-The lock is an exact key with a TTL. If its renewal fails, the command is terminated before the lock
-can expire and pass to another process.
+The lock is a linearizable key with a TTL. If its renewal fails, the command is terminated before
+the lock can expire and pass to another process.
 """
 
 from __future__ import annotations

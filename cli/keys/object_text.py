@@ -1,4 +1,4 @@
-"""Formats values of the codec "objects" for a terminal."""
+"""Pretty-prints Python objects that were stored with `codec="objects"`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ ARRAY_ITEMS = 100  # of a longer array, only the ends are shown
 
 
 def object_text(value: bytes, width: int | None = None) -> str:
-    """Return the decoded value as text, or "" if it is no object. Without `width`, in one line."""
+    """Pretty-print a stored Python object (on one line without `width`); "" for other values."""
     if value.isascii():  # saves the imports
         return ""
     from pprint import pformat

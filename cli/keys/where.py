@@ -20,7 +20,7 @@ NO_MAJORITY = "the key cannot be read or written until more owners recover"
 
 
 async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = JSON) -> None:
-    """Show where KEY is stored: its partition, its owners and their stand-ins.
+    """Show where KEY is stored: its partition, owners (replicas) and stand-ins (fallback nodes).
 
     With --exact, shows the version that each owner has accepted. Exits with code 9 if any owner
     cannot vote on the exact key, because it is unreachable or is still recovering its data.

@@ -1,4 +1,4 @@
-"""Shows the preview, progress and report of a change, for the `node` and `ring` commands."""
+"""Prints the plan, progress and result of a membership change, for `node` and `ring`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class TransferBar(render.Progress):
 
 @contextmanager
 def progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
-    """Yield a callback that draws a progress bar for the slots that are moving between nodes.
+    """Yield a callback that draws a progress bar for partition transfers between nodes.
 
     Turns Ctrl-C or a timeout into a CommandError, with `advice` as the user's next step.
     """

@@ -79,7 +79,7 @@ def _counts(summary: DirectorySummary) -> dict[str, int]:
 
 
 def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
-    """Count the keys that hold only a shared value, and those of them with several siblings."""
+    """Return how many keys hold only a CRDT, and how many of these have unmerged siblings."""
     from dynamo_ray.codecs.add_ons import SHARED
     from dynamo_ray.core.versions.version import Kind, decode
 

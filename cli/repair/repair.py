@@ -1,4 +1,4 @@
-"""The `repair` commands, which make replicas equal and revive exact keys after a loss of data."""
+"""The `repair` commands: anti-entropy, and recovery of linearizable keys after data loss."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _show_repaired(done: RepairResult) -> None:
 async def accept_loss(
     target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
 ) -> None:
-    """Make exact keys available again after a majority of their owners lost their data.
+    """Make exact (linearizable) keys available again after most of their replicas lost their data.
 
     Requests for such keys fail until you run this command. Afterwards, each key has the latest
     value that any of its owners still holds, so acknowledged writes may be lost. All nodes must be

@@ -91,7 +91,7 @@ def estimate_of(times: Sequence[float], work_left: Numbers) -> Estimate:
 
 
 def hints_by_owner(history: History) -> dict[str, int]:
-    """Return {owner: number of hints that other nodes hold for it}."""
+    """Return {node name: number of hinted writes that other nodes hold for that node}."""
     kept: dict[str, int] = {}
     for node in history.now.status.nodes:
         for owner, count in node.hints.items():

@@ -44,7 +44,7 @@ class ClusterHealth(NamedTuple):
 
 
 def copies_up(history: History) -> dict[int, int]:
-    """Return {n: number of partitions that currently have n owners up}."""
+    """Return {n: number of partitions that currently have n replicas up}."""
     sample = history.latest
     if sample is None:
         return {}

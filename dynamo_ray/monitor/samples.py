@@ -46,7 +46,7 @@ class Sample:
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
-        """Return {n: number of partitions that have n owners able to serve reads}."""
+        """Return {n: number of partitions that have n replicas able to serve reads}."""
         up = {node.name for node in self.status.nodes if node.answers_reads}
         counts: Counter[int] = Counter()
         for owners, partitions in Counter(self.owners).items():  # many have the same owners

@@ -36,7 +36,7 @@ TIMES = {"timestamp": datetime, "time": time, "duration": timedelta}
 
 
 def inferred_array(values: list[Any]) -> pa.Array:
-    """Return `values` in the Arrow type that they suggest, or else as Python objects."""
+    """Return `values` as an Arrow array of their inferred type, or else of Python objects."""
     try:
         return typed_array(_inferred(values), values, is_json=False)
     except MISMATCH:
@@ -62,7 +62,7 @@ def _inferred(values: list[Any]) -> ColumnType:
 
 
 def typed_array(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
-    """Return `values` as an array of a type. With `is_json`, they are as `load` stores them."""
+    """Return an Arrow array of type `kind`. With `is_json`, dates and bytes are given as text."""
     name = kind[0]
     if name == "object":
         return object_column(values)
@@ -206,7 +206,7 @@ def _tensors(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
 
 
 def _tensor(value: Any, wanted: list[int] | int) -> dict[str, Any]:
-    """Return the flat data and the shape of a tensor. `wanted` is its shape, or only its rank."""
+    """Return a tensor's flat data and shape. Raises unless it has the `wanted` shape or rank."""
     if type(value) is np.ndarray:
         value = {"data": value.ravel(), "shape": list(value.shape)}
     elif type(value) is list:

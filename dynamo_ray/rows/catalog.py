@@ -1,4 +1,4 @@
-"""Keeps the column types of the rows under each prefix, in one exact key per prefix.
+"""Stores each dataset's column types in one linearizable key, named after its key prefix.
 
 The rows themselves hold no types, so that they are the same as those that `load` writes.
 """
@@ -23,7 +23,7 @@ FORMAT = 1
 
 
 async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, is_json: bool) -> None:
-    """Add to the types of a prefix. Raises WrongTypeError if they contradict the stored ones."""
+    """Merge `new` into the column types stored for a key prefix, or raise WrongTypeError."""
     key = COLUMNS_PREFIX + prefix
 
     def change(stored: bytes | None) -> bytes:
@@ -34,7 +34,7 @@ async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, is_json: 
 
 
 async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
-    """Delete the types of a prefix whose rows have all been deleted or have expired."""
+    """Delete the column types stored for a key prefix, if no row with that prefix is left."""
 
     async def forget() -> None:
         found = await client.exact.get(COLUMNS_PREFIX + prefix)
@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return the types of the rows that begin with `prefix`, and the prefixes of their tables.
+    """Return the column types of the rows under `prefix`, and the key prefixes of their datasets.
 
-    They may have been written with longer prefixes, or with a shorter one. Such types count only
-    if they include the `key` columns, because they may be those of another table.
+    A dataset that was written with a longer or shorter prefix may be unrelated, so its types
+    count only if they include the `key` columns.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -48,7 +48,7 @@ class UnknownZoneError(ValueError):
 
 
 class Leaf(NamedTuple):
-    """The types of a primitive column, which may be nested in a struct, list or map."""
+    """The Parquet types of a primitive column, which may be nested in a struct, list or map."""
 
     physical: str
     logical: str
@@ -56,7 +56,7 @@ class Leaf(NamedTuple):
 
 
 class ColumnReader:
-    """Converts one column of a file. A value that cannot be converted becomes Unreadable."""
+    """Converts an Arrow column to Python values, with `Unreadable` for each invalid value."""
 
     def __init__(
         self, field: pa.Field, leaves: Iterable[Leaf], writer: WriterMetadata, notes: Counter[str]
@@ -181,7 +181,7 @@ class ColumnReader:
         return self._then(_int96 if is_int96 else self._counts, text)
 
     def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
-        """Return times as numbers of their unit. fastparquet may write NaT as the least number."""
+        """Return times as integers in the column's unit, and fastparquet's NaT (-2**63) as None."""
         counts = _integers(array, coarse)
         return (
             [None if n == -(2**63) else n for n in counts]
@@ -190,7 +190,7 @@ class ColumnReader:
         )
 
     def _unshifted(self, ns: int) -> int:
-        """Undo the 2**64 ns that pyarrow adds when it reads a negative time of day as unsigned."""
+        """Correct an INT96 timestamp before 1970 that pyarrow has read 2**64 ns too late."""
         fits = -(2**63) <= ns < 2**63
         if not fits and ns % 1000:  # Arrow has no nanoseconds this far from 1970
             return ns - 2**64
@@ -232,7 +232,7 @@ class ColumnReader:
 
 
 def _conversion(kind: pa.DataType, leaf: Leaf) -> Callable[[Any], Any] | None:
-    """Return the conversion for a type that pyarrow reads as mere bytes, text or integers."""
+    """Return a decoder for a Parquet type that pyarrow leaves raw, such as UUID, or None."""
     is_binary = types.is_binary(kind) or types.is_large_binary(kind)
     if leaf.logical == "UUID":
         return lambda data: str(UUID(bytes=data))

@@ -1,4 +1,4 @@
-"""Describes the types of columns as JSON, and finds a type that fits two blocks of a dataset.
+"""Describes Arrow column types as JSON, and merges the schemas of a dataset's blocks.
 
 A type is a list of a name and parameters, such as ["list", ["float"]]. Arrow's own serialisation
 is not used, because reading it runs the code of extension types, some of which unpickle.
@@ -50,7 +50,7 @@ def types_of(schema: pa.Schema) -> ColumnTypes:
 
 
 def described(kind: pa.DataType) -> ColumnType:
-    """Return the description of an Arrow type. Raises ValueError if it has none."""
+    """Return an Arrow type as JSON, such as ["list", ["float"]]. Raises ValueError if unknown."""
     if isinstance(kind, pa.BaseExtensionType):
         return _extension(kind)
     if types.is_dictionary(kind):
@@ -112,7 +112,7 @@ def shown(kind: Any) -> str:
 
 
 def is_plain(kind: ColumnType) -> bool:
-    """Return whether JSON gives values of this type back unchanged, without knowing the type."""
+    """Return whether values of this column type survive a JSON round trip without a schema."""
     if kind[0] == "struct":
         return all(map(is_plain, kind[1].values()))
     if kind[0] in (*LISTS, "dictionary"):
@@ -121,7 +121,7 @@ def is_plain(kind: ColumnType) -> bool:
 
 
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
-    """Return types with which rows of both `old` and `new` can be read.
+    """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
     Raises WrongTypeError if JSON would not tell which of two types a value had.
     """
@@ -141,7 +141,7 @@ def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
 
 
 def _common(one: ColumnType, other: ColumnType) -> ColumnType:
-    """Return a type that gives the stored values of both types their meaning, or raise."""
+    """Return a column type that can hold the values of both types, or raise ValueError."""
     if one == other or NULL in (one, other):
         return other if one == NULL else one
     names = {one[0], other[0]}

@@ -56,7 +56,7 @@ class Number:
 
 @dataclass(frozen=True, slots=True)
 class JsonText:
-    """A cell that is declared to be JSON, so that a path may lead into it."""
+    """A cell of a JSON column, as text and parsed, so that a path like `a.b` can select from it."""
 
     text: str
     value: Any
@@ -129,7 +129,7 @@ class RowEncoder:
     notes: set[str] = field(default_factory=set)
 
     def key(self, row: dict[str, Any], columns: Sequence[str]) -> bytes:
-        """Return the values of `columns`, joined by colons."""
+        """Return a row's key: the values of its `columns`, joined by colons."""
         if len(columns) == 1:
             return self.cell(row, columns[0], is_key=True)
         *first, last = (self.cell(row, column, is_key=True) for column in columns)

@@ -1,4 +1,4 @@
-"""Reads what Spark, Hive, pandas and DuckDB say about a Parquet file only in its metadata."""
+"""Reads the type information that Spark, Hive, pandas and DuckDB put in Parquet metadata."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ UNREADABLE = "the metadata of Spark or pandas cannot be read, so types and the i
 
 
 class WriterMetadata:
-    """The facts about a file's columns that their Parquet types do not tell."""
+    """Writer-specific metadata of a Parquet file, such as its calendar, time zone and index."""
 
     def __init__(self, pairs: Mapping[bytes, bytes], created_by: str) -> None:
         self._pairs = {

@@ -54,7 +54,7 @@ _DECODER = json.JSONDecoder(parse_float=_number)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TableBuilder:
-    """Builds tables of whole rows. Columns without a known type get one from their values."""
+    """Builds Arrow tables from stored rows, and infers the column types that are not known."""
 
     key: tuple[str, ...]
     prefixes: tuple[bytes, ...]  # those with which the rows were written
@@ -83,7 +83,7 @@ class TableBuilder:
         return self._key_cells(key) | row
 
     def _key_cells(self, key: bytes) -> dict[str, Any]:
-        """Return the key columns of a row that does not hold them itself."""
+        """Parse the key columns out of `key`, for a row whose stored value lacks them."""
         pattern = KEY_FIELD * (len(self.key) - 1) + b"(.*)"
         start = max(len(one) for one in self.prefixes if key.startswith(one))
         if not (found := re.fullmatch(pattern, key[start:], re.DOTALL)):
@@ -127,7 +127,7 @@ class TableBuilder:
 
 
 def _from_text(kind: ColumnType, cell: Any) -> Any:
-    """Return what text stands for in a column of this type: a cell of CSV, or a part of a key."""
+    """Parse text from a CSV cell or a key as a value of the column type `kind`."""
     if kind[0] == "dictionary":
         return _from_text(kind[1], cell)
     if type(cell) is Decimal and kind[0] == "double":  # such as 0.10000000000000001

@@ -1,4 +1,4 @@
-"""Converts between the dicts of a dataset and the instances that a codec by type needs."""
+"""Converts a dataset's rows (dicts) to and from instances of a class that is used as a codec."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dynamo_ray.errors import WrongTypeError
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
     """Return a function that encodes a row or a cell with a codec.
 
-    A dict first becomes an instance of the codec's type, which need not have the `key` columns.
+    If the codec is a class, a dict first becomes an instance. The class may lack the `key` columns.
     """
     found, converter = codec(given), _converter(given)
     if converter is None:
@@ -36,7 +36,7 @@ def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
 
 
 def row_converter(given: Any) -> Callable[[Any], Any] | None:
-    """Return a function that makes a dict of a decoded value, if the codec is one by type."""
+    """Return a function from instances to dicts if the codec `given` is a class, or else None."""
     converter = _converter(given)
     return None if converter is None else partial(converter.convert, storing=True)
 

@@ -109,7 +109,7 @@ def period_text(ordinal: int, frequency: str) -> str:
 
 
 def rebased_days(days: int) -> int:
-    """Convert a day of the Julian calendar to the Gregorian day of the same name, as Spark does."""
+    """Convert days since 1970 from the Julian to the Gregorian calendar, keeping the date."""
     if days >= GREGORIAN_START:
         return days
     since_march = 4 * (days + 719_470) + 3  # in quarter days since March 1 of the year 0
@@ -118,7 +118,7 @@ def rebased_days(days: int) -> int:
 
 
 def rebased_timestamp(ns: int, zone: tzinfo) -> int:
-    """Convert an instant of Java's old calendar to that with the same local time in `zone`."""
+    """Convert a timestamp from Java's legacy calendar, keeping its local time in `zone`."""
     if ns >= ZONES_START_NS:
         return ns
     today = datetime.now(zone)
@@ -133,7 +133,7 @@ def _offset_ns(local: datetime, zone: tzinfo) -> int:
 
 
 def parsed(text: str, kind: type) -> tuple[datetime | time | timedelta, int]:
-    """Return the time or duration that `text` stands for, and the nanoseconds that it lacks."""
+    """Parse a time or duration. Return it, and the nanoseconds beyond its last microsecond."""
     rest_ns = 0
     if beyond := re.search(r"(?<=[.,]\d{6})\d+", text):
         if len(beyond[0]) > 3:
@@ -148,7 +148,7 @@ def parsed(text: str, kind: type) -> tuple[datetime | time | timedelta, int]:
 
 
 def nanoseconds(value: Any) -> int:
-    """Return the nanoseconds of a duration, of a time since midnight or a datetime since 1970."""
+    """Convert to nanoseconds: a duration, a time (since midnight) or a datetime (since 1970)."""
     if isinstance(value, time):
         value = datetime.combine(EPOCH, value)
     if isinstance(value, datetime):

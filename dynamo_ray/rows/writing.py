@@ -36,7 +36,7 @@ def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
 def keys_of(
     batch: pa.RecordBatch, key: Sequence[str], prefix: bytes, may_be_empty: bool = False
 ) -> list[bytes | DynamoError]:
-    """Return each row's key as `load` makes it, or the reason why it has none."""
+    """Return each row's key, built from the `key` columns, or an error if they are invalid."""
     names = [name for name in key_columns(key, batch.schema.names) if name in batch.schema.names]
     columns = {name: _json_cells(name, batch[name], is_key=True) for name in names}
     encoder = RowEncoder(NULL_KEY)
@@ -57,7 +57,7 @@ def keys_of(
 def row_items(
     table: pa.Table, key: Sequence[str], prefix: bytes, encode: Callable[[Any], bytes] | None
 ) -> Iterator[Item | Failure]:
-    """Yield an item for each row. Its value is `encode` of a dict, or else the JSON of `load`."""
+    """Yield a key-value item or a failure per row. Rows are encoded by `encode`, or as JSON."""
     names, encoder = table.column_names, RowEncoder(NULL_KEY, keeps_nan=True)
     for batch in table.to_batches(BATCH_ROWS):
         columns = [(python_cells if encode else _json_cells)(name, batch[name]) for name in names]

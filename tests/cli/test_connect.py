@@ -10,7 +10,9 @@ from tests.cli.conftest import Command, known_as
 from tests.support.loopback import Threaded
 
 
-def test_the_only_cluster_needs_no_name(dr: Command, carts: Threaded) -> None:
+def test_cluster_name_may_be_omitted_if_there_is_only_one_cluster(
+    dr: Command, carts: Threaded
+) -> None:
     assert dr("put", "only", "v").code == 0
 
 
@@ -44,7 +46,7 @@ def test_cluster_option_overrides_environment(
     assert dr("-c", "carts", "get", "k").code == 3
 
 
-def test_an_address_and_a_token_need_no_profile(
+def test_address_and_token_options_connect_without_a_saved_profile(
     dr: Command, served: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = served.address[0]
@@ -55,7 +57,9 @@ def test_an_address_and_a_token_need_no_profile(
     assert dr("get", "k", "--address", f"127.0.0.1:1,{address}").code == 3
 
 
-def test_address_found_in_profile_needs_no_token(dr: Command, carts: Threaded) -> None:
+def test_token_may_be_omitted_if_a_saved_profile_has_the_address(
+    dr: Command, carts: Threaded
+) -> None:
     assert dr("get", "k", "--address", carts.address[0]).code == 3
 
 
@@ -89,7 +93,7 @@ def test_broken_profile_is_reported_with_its_path(
     assert done.code == 2 and str(path) in done.err
 
 
-def test_strict_request_with_too_few_nodes_exits_4(dr: Command, fragile: Threaded) -> None:
+def test_strict_quorum_request_with_too_few_nodes_exits_4(dr: Command, fragile: Threaded) -> None:
     dr("put", "k", "v")
     for name in ("n1", "n2", "n3", "n4"):
         fragile.run(fragile.cluster.kill_node(name))

@@ -34,7 +34,7 @@ def _section(path: tuple[str, ...]) -> str:
     return found[1]
 
 
-def test_command_walk_finds_nested_commands() -> None:
+def test_list_of_commands_checked_against_the_docs_includes_subcommands() -> None:
     assert {("get",), ("node", "kill"), ("sim", "soak"), ("demo",)} <= COMMANDS.keys()
 
 

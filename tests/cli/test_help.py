@@ -42,12 +42,12 @@ def test_every_command_is_listed_with_a_whole_sentence(group: str, dr: Command) 
         assert parent != group or re.fullmatch(r"[A-Z].*[^.]\.", summaries[name])
 
 
-def test_options_are_grouped_in_a_pipe(dr: Command) -> None:
+def test_help_groups_options_into_sections_also_when_piped(dr: Command) -> None:
     shown = sections(dr("put", "--help").out)
     assert "--strict" in shown["Quorum"] and "--token" in shown["Which cluster"]
 
 
-def test_synonyms_lead_from_unknown_to_known_commands() -> None:
+def test_each_command_synonym_maps_an_unused_name_to_an_existing_command() -> None:
     assert SYNONYMS.keys().isdisjoint(PATHS) and {*SYNONYMS.values()} <= {*PATHS}
 
 

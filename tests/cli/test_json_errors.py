@@ -25,7 +25,9 @@ def test_error_is_printed_as_json(line: str, error: str, dr: Command) -> None:
     assert (plain.code, plain.out, plain.err) == (done.code, b"", done.err)
 
 
-def test_no_error_follows_a_result(dr: Command, carts: Threaded) -> None:
+def test_failing_command_prints_no_json_error_after_a_json_result(
+    dr: Command, carts: Threaded
+) -> None:
     done = dr("get", "missing", "--json")
     assert done.code == 3 and "error" not in done.json
 

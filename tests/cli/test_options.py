@@ -132,7 +132,9 @@ def test_error_names_empty_argument(dr: Command) -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "top", "upgrade"])
-def test_cluster_name_without_option_suggests_option(dr: Command, command: str) -> None:
+def test_cluster_name_given_as_an_argument_gets_a_hint_to_use_the_cluster_option(
+    dr: Command, command: str
+) -> None:
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "none"))
     assert "cluster name as an option: use -c carts" in dr(command, "carts").err
     other = dr(command, "nobody")

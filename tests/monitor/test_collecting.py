@@ -103,7 +103,7 @@ def test_node_with_closed_connection_is_reported_as_down(
     run(scenario())
 
 
-def test_sample_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
+def test_poll_returns_by_its_deadline_if_nodes_hang(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
@@ -123,7 +123,7 @@ def test_sample_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_node_that_hangs_for_long_stays_silent_until_killed(
+def test_hung_node_is_reported_as_unresponsive_and_as_down_only_once_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never_listens(record: MemberRecord) -> bool:

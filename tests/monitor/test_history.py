@@ -80,7 +80,7 @@ def test_missing_sample_is_not_counted_as_zero() -> None:
     assert history.gauge("dynamo_keys") == [30, 30, 0]
 
 
-def test_hints_are_summed_by_owner_and_member() -> None:
+def test_hinted_writes_are_summed_by_target_node_and_by_holding_node() -> None:
     history = _history(
         sample(1.0),
         sample(2.0, node("n1", hints={"n3": 5, "n2": 1}), node("n2", hints={"n3": 2})),

@@ -158,7 +158,9 @@ def test_page_opened_later_shows_past_events(served: Served, show: Show) -> None
     assert page.title().endswith("carts: n2 is down; reads and writes go on.")
 
 
-def test_page_shows_numbers_of_selected_past_second(served: Served, show: Show) -> None:
+def test_page_shows_the_metrics_of_a_moment_selected_in_the_chart(
+    served: Served, show: Show
+) -> None:
     served.remember(away="n2")
     page = show()
     chart, summary = page.locator("#chart"), page.locator("#reading")
@@ -216,7 +218,7 @@ def test_cluster_name_is_shown_as_plain_text(served: Served, show: Show) -> None
     expect(page.locator("img")).to_have_count(0)
 
 
-def test_page_describes_missing_and_idle_cluster(served: Served, show: Show) -> None:
+def test_page_says_when_the_cluster_is_not_found_or_is_idle(served: Served, show: Show) -> None:
     served.poller.problem = "no cluster runs here"
     page = show()
     expect(page.locator("#sentence")).to_have_text("Waiting for the cluster: no cluster runs here")

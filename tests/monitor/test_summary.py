@@ -164,7 +164,7 @@ def test_missing_coordinator_is_reported_as_outage() -> None:
     assert healing(history)[0][:3] == ("c1 is away", "for 2 s", "until it is started again")
 
 
-def test_stopped_cluster_is_reported_as_away() -> None:
+def test_stopped_cluster_is_reported_as_unreachable() -> None:
     nodes = [down("n1"), down("n2"), down("n3")]
     history = watched(UP, nodes, coordinators=[{"name": "c1", "state": "down"}])
     assert health_of(history).level == "away"
@@ -201,7 +201,7 @@ def test_idle_cluster_is_reported_as_healthy() -> None:
     assert summary[:2] == ("good", "All is well; nobody reads or writes just now.")
 
 
-def test_requests_of_embedded_coordinator_count_as_use() -> None:
+def test_cluster_is_not_reported_as_idle_if_clients_send_requests_directly_to_nodes() -> None:
     history, took = History(), Histogram()
     for second in range(8):
         took.observe(0.002)
@@ -270,7 +270,7 @@ def test_process_replaced_between_samples_is_reported() -> None:
     assert texts(history) == [(2, "n2's process ended, and another one took over at once")]
 
 
-def test_unreachable_node_is_not_reported_as_ended() -> None:
+def test_unreachable_node_is_not_reported_as_crashed() -> None:
     history = watched(UP, [node("n1"), down("n2"), node("n3")], UP)
     assert texts(history)[0] == (1, "n2 could not be reached")
 
@@ -298,7 +298,7 @@ def test_events_describe_node_joining_and_leaving() -> None:
     assert texts(history) == [(4, "n4 has joined"), (6, "n4 has left the cluster")]
 
 
-def test_events_describe_full_disk_and_its_end() -> None:
+def test_events_report_a_full_disk_and_that_space_was_freed() -> None:
     full = [node("n1", state="read-only"), node("n2"), node("n3")]
     history = watched(UP, full, full, UP)
     assert texts(history) == [
@@ -397,12 +397,12 @@ def test_outlier_is_found_among_few_and_many_members() -> None:
         assert outliers(numbers, 0.005) == {"n1": pytest.approx(5.0)}
 
 
-def test_small_difference_or_single_peer_gives_no_outlier() -> None:
+def test_member_is_no_outlier_if_it_differs_little_or_has_only_one_peer() -> None:
     assert not outliers({"n1": 0.001, "n2": 0.001, "n3": 0.004}, 0.005)
     assert not outliers({"n1": 0.001, "n2": 0.9}, 0.005)
 
 
-def test_widely_spread_members_have_no_outlier() -> None:
+def test_no_member_is_an_outlier_if_latencies_vary_widely_among_all() -> None:
     assert not outliers({"n1": 0.02, "n2": 0.03, "n3": 0.08, "n4": 0.12, "n5": 0.3}, 0.005)
 
 
@@ -417,7 +417,7 @@ def test_outlier_detection_has_few_false_alarms() -> None:
         assert found <= many * 1000 * 0.01
 
 
-def test_slow_node_is_marked_but_single_slow_reply_is_not() -> None:
+def test_node_is_flagged_as_slow_only_for_more_than_a_single_slow_reply() -> None:
     history = History()
     slow, fast = Histogram(), {name: Histogram() for name in ("n1", "n3")}
     fast["n3"].observe(5.0)
@@ -468,14 +468,14 @@ def test_page_data_is_json_and_later_updates_are_incremental() -> None:
     assert summary_json(History()) == {"schema": "dynamo_ray.story/1", "at": None}
 
 
-def test_uncounted_requests_are_unknown_instead_of_zero() -> None:
+def test_request_rate_is_unknown_instead_of_zero_if_metrics_are_missing() -> None:
     history = watched(*[UP] * 5, metrics={})
     summary = summary_of(history)
     assert summary is not None and summary.now.reads is None
     assert set(chart_series(history)["reads"]) == {None}
 
 
-def test_pages_of_keys_count_as_reads() -> None:
+def test_key_listing_requests_count_as_reads() -> None:
     history = History()
     for second in range(5):
         metrics = {"c1": {"dynamo_operations_total": [["keys", "ok", 10 * second]]}}

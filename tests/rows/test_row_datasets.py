@@ -109,7 +109,9 @@ def assert_same(found: pa.Table, wanted: pa.Table) -> None:
 
 
 @pytest.mark.parametrize("codec", [None, "objects", "cloudpickle"])
-def test_columns_and_types_come_back(store: Store, codec: str | None) -> None:
+def test_dataset_is_read_back_with_the_same_columns_and_types(
+    store: Store, codec: str | None
+) -> None:
     store.write(EVERY[:1], EVERY[1:], EVERY[:0], codec=codec)
     assert_same(store.read(codec=codec), EVERY)
 
@@ -131,7 +133,9 @@ def test_write_dataset_stores_the_same_bytes_as_the_load_command(
     assert store.stored() == loaded(tmp_path / "rows.parquet", key).values != {}
 
 
-def test_rows_of_load_get_their_types_from_a_schema(store: Store, tmp_path: Path) -> None:
+def test_rows_stored_by_the_load_command_are_read_with_the_types_of_a_given_schema(
+    store: Store, tmp_path: Path
+) -> None:
     pq.write_table(EVERY, file := tmp_path / "rows.parquet")
     store.put(values := loaded(file, "id").values)
     assert store.read().to_pylist() == [json.loads(one) for one in values.values()]
@@ -219,13 +223,13 @@ def test_value_is_never_altered_to_fit_its_column_type(
         store.read()
 
 
-def test_an_invalid_row_fails_alone(store: Store) -> None:
+def test_invalid_row_fails_while_the_other_rows_are_written(store: Store) -> None:
     with pytest.raises(BatchError, match="3 of 4 keys failed"):
         store.write({"id": ["a", None, "", "d"], "x": object_column([{"n": 1}, 1, 1, {1: DAY}])})
     assert store.read().to_pylist() == [{"id": "a", "x": {"n": 1}}]
 
 
-def test_types_are_forgotten_only_when_their_rows_are_gone(store: Store) -> None:
+def test_stored_column_types_are_deleted_only_when_no_row_is_left(store: Store) -> None:
     store.write({"id": [1], "x": [DAY]})
     with pytest.raises(BatchError):
         store.write({"id": [2], "x": [5]})
@@ -235,7 +239,7 @@ def test_types_are_forgotten_only_when_their_rows_are_gone(store: Store) -> None
     assert is_own(COLUMNS_PREFIX + b"p:")
 
 
-def test_a_job_that_starts_meanwhile_does_not_erase_the_types(store: Store) -> None:
+def test_concurrent_write_job_does_not_erase_the_stored_column_types(store: Store) -> None:
     def blocks() -> Iterator[pa.Table]:
         yield EVERY
         store.write()  # the rows still wait for their batch to fill
@@ -244,7 +248,9 @@ def test_a_job_that_starts_meanwhile_does_not_erase_the_types(store: Store) -> N
     assert_same(store.read(), EVERY)
 
 
-def test_types_apply_to_longer_and_shorter_prefixes(store: Store) -> None:
+def test_column_types_are_found_when_reading_with_a_longer_or_shorter_key_prefix(
+    store: Store,
+) -> None:
     store.write({"id": [11, 21], "x": [DAY, DAY]}, prefix=f"{store.prefix}a:")
     store.put({"a:12": b"{}"})
     assert store.read()["x"].to_pylist() == [DAY, None, DAY]
@@ -259,7 +265,7 @@ def test_columns_that_a_row_lacks_are_null(store: Store) -> None:
     )
 
 
-def test_objects_of_a_client_become_rows(store: Store) -> None:
+def test_dicts_stored_with_the_objects_codec_are_read_as_dataset_rows(store: Store) -> None:
     encode, now = dynamo_ray.codec("objects").encode, datetime.now(UTC)
     store.put({f"{n}": encode({"v": CUBE[n], "at": now, "d": {f"k{n}": n}}) for n in range(3)})
     found = store.read(codec="objects")
@@ -307,7 +313,7 @@ def test_rows_can_be_stored_as_instances_of_a_class(store: Store, kind: Any) -> 
             store.write(table.append_column("more", [[1]]), codec=kind)
 
 
-def test_a_resolver_gets_rows(store: Store) -> None:
+def test_sibling_resolver_of_read_dataset_receives_decoded_rows(store: Store) -> None:
     store.write({"id": [1], "x": [5]})
     store.client.put(f"{store.prefix}1", b'{"x": 2}', context=dynamo_ray.CONCURRENT)
     found = store.read(siblings=lambda both: {"x": sum(one.value["x"] for one in both)})

@@ -39,7 +39,7 @@ def handle(monkeypatch: pytest.MonkeyPatch) -> Settable:
 
 
 @pytest.mark.extended
-def test_commands_show_the_port_and_only_url_option_prints_the_token(
+def test_commands_show_the_redis_port_but_print_its_password_only_with_the_url_option(
     dr: Command, fragile: Threaded
 ) -> None:
     assert dr("redis").out.endswith(b"is off\n") and dr("redis", "--url").code == 2

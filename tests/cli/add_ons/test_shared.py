@@ -86,7 +86,7 @@ def check_working(client: Client, prefix: str) -> None:
 # ---- get
 
 
-def test_get_shows_items_fields_and_state(dr, client, key):
+def test_get_prints_the_contents_of_crdt_sets_dicts_and_flags(dr, client, key):
     fill(client, key)
     for name, kind, text in [
         ("cart", "set", '["bread", "milk", "tea"]'),
@@ -105,7 +105,7 @@ def test_get_shows_items_fields_and_state(dr, client, key):
         assert dr("get", key + name, "--all").lines == [{"sibling": 0, **value}]
 
 
-def test_get_shows_empty_values(dr, client, key):
+def test_get_prints_empty_crdt_values(dr, client, key):
     fill(client, key)
     client.shared_set(key + "cart").clear()
     client.shared_dict(key + "user").clear()
@@ -123,7 +123,7 @@ def test_get_prints_valid_json_for_every_type_of_item_and_field(dr, client, key)
     }
 
 
-def test_get_with_prefix_shows_one_line_for_each_shared_value(dr, client, key):
+def test_get_with_prefix_shows_one_line_for_each_crdt(dr, client, key):
     fill(client, key)
     done = dr("get", "--prefix", key)
     assert (done.code, done.err) == (0, "")
@@ -139,7 +139,7 @@ def test_get_with_prefix_shows_one_line_for_each_shared_value(dr, client, key):
     assert (shown.code, kinds) == (0, [["set"], ["flag"], [None], ["dict"]])
 
 
-def test_plain_value_beside_a_shared_one_is_a_conflict_of_two(dr, client, key):
+def test_get_reports_a_conflict_if_a_key_has_both_a_plain_value_and_a_crdt(dr, client, key):
     client.put(key, b"plain")
     client.shared_set(key).add("a")
     client.shared_set(key).add("b")
@@ -154,7 +154,7 @@ def test_plain_value_beside_a_shared_one_is_a_conflict_of_two(dr, client, key):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("bad", UNREADABLE)
-def test_unreadable_value_is_passed_through_by_get_and_dump(dr, client, key, bad, tmp_path):
+def test_get_and_dump_output_an_undecodable_crdt_as_stored(dr, client, key, bad, tmp_path):
     uncompacted_set(client, key + "a")
     client.put(key + "a", UNREADABLE[bad], CONCURRENT)
     client.put(key + "b", UNREADABLE[bad])
@@ -187,7 +187,7 @@ def test_unreadable_value_is_passed_through_by_get_and_dump(dr, client, key, bad
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name, kind", [("cart", "set"), ("user", "dict"), ("flag", "flag")])
-def test_plain_put_and_delete_change_nothing_and_say_what_to_do(dr, client, key, name, kind):
+def test_put_and_delete_of_a_crdt_key_are_refused_with_advice(dr, client, key, name, kind):
     fill(client, key)
     key += name
     before = client.get(key, r=3)
@@ -207,7 +207,7 @@ def test_plain_put_and_delete_change_nothing_and_say_what_to_do(dr, client, key,
     assert client.get(key, r=3).context == before.context
 
 
-def test_force_overwrites_and_deletes_a_shared_value(dr, client, key):
+def test_force_option_lets_put_and_delete_replace_a_crdt(dr, client, key):
     fill(client, key)
     assert dr("put", key + "cart", "v", "--force").code == 0
     assert dr("get", key + "cart").out == b"v"
@@ -220,7 +220,7 @@ def test_force_overwrites_and_deletes_a_shared_value(dr, client, key):
     assert dr("delete", "--prefix", key, "--force", "--yes").code == 2
 
 
-def test_put_of_an_encoded_shared_value_copies_it(dr, client, key):
+def test_put_of_the_bytes_of_a_crdt_creates_a_copy_of_the_crdt(dr, client, key):
     uncompacted_set(client, key + "a")
     client.shared_set(key + "b").add("old")
     assert dr("put", key + "b", "-", stdin=client.get(key + "a").value).code == 0
@@ -228,7 +228,9 @@ def test_put_of_an_encoded_shared_value_copies_it(dr, client, key):
 
 
 @pytest.mark.parametrize("error", [UnavailableError(2, 1), OperationTimeoutError(2, 1, False)])
-def test_put_and_delete_go_ahead_if_the_key_cannot_be_read(dr, client, key, monkeypatch, error):
+def test_put_and_delete_proceed_if_the_read_that_checks_for_a_crdt_fails(
+    dr, client, key, monkeypatch, error
+):
     async def get(*_, **__):
         raise error
 
@@ -240,7 +242,7 @@ def test_put_and_delete_go_ahead_if_the_key_cannot_be_read(dr, client, key, monk
     assert (client.get(key + "cart").values, client.get(key + "user").values) == ((b"v",), ())
 
 
-def test_load_and_delete_with_prefix_replace_shared_values(dr, client, key):
+def test_load_and_delete_by_prefix_replace_crdts_without_force(dr, client, key):
     fill(client, key)
     row = json.dumps({"key": key + "cart", "value": "v"}).encode()
     assert dr("load", "-", "--value", "value", stdin=row).code == 0
@@ -254,9 +256,7 @@ def test_load_and_delete_with_prefix_replace_shared_values(dr, client, key):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet", "-"])
-def test_dump_has_one_row_per_shared_value_and_loads_anywhere(
-    dr, client, key, other, tmp_path, name
-):
+def test_dump_has_one_row_per_crdt_and_can_be_loaded_again(dr, client, key, other, tmp_path, name):
     fill(client, key)
     file = tmp_path / ("piped.ndjson" if name == "-" else name)
     done = dr("dump", "-" if name == "-" else str(file), "--prefix", key, "-c", "carts")
@@ -325,7 +325,7 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
 
 
 @pytest.mark.extended
-def test_restore_merges_with_a_set_that_another_cluster_has_under_the_same_key(
+def test_restore_into_another_cluster_merges_crdt_sets_with_the_same_key(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
     found = ClusterInternals(other.cluster.config, other.cluster.view(), other.cluster.secrets)
@@ -338,7 +338,7 @@ def test_restore_merges_with_a_set_that_another_cluster_has_under_the_same_key(
     assert dr("get", key, "-c", "other").json == ["bread", "milk", "rice", "tea"]
 
 
-def test_data_inspect_does_not_count_shared_values_as_conflicts(dr, tmp_path):
+def test_data_inspect_does_not_count_crdt_siblings_as_conflicts(dr, tmp_path):
     with Threaded(tmp_path / "data", **SMALL) as threaded, client_of(threaded) as client:
         fill(client, "")
         client.put("plain", b"second", CONCURRENT)

@@ -225,7 +225,7 @@ def test_load_without_reachable_nodes_stops_and_prints_resume_option(
     assert "0 can be reached" in done.err and "--skip 5000" in done.err
 
 
-def test_restart_hint_is_given_only_for_stopped_cluster(at_home: Path) -> None:
+def test_failed_load_suggests_a_restart_only_if_the_cluster_is_stopped(at_home: Path) -> None:
     assert stopped_meanwhile("carts") == ""
     create_or_read(data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
     assert "restart it with `dynamo-ray start carts`" in stopped_meanwhile("carts")
@@ -263,7 +263,7 @@ sys.stdin = io.TextIOWrapper(io.BufferedReader(Input(0)))
 
 
 @pytest.mark.parametrize("source", ["file", "pipe"])
-def test_interrupted_load_exits_130_and_file_load_prints_position(
+def test_interrupted_load_exits_130_and_prints_where_to_resume_a_file(
     dr: Command, carts: Threaded, tmp_path: Path, source: str
 ) -> None:
     file = tmp_path / "rows.csv"

@@ -85,7 +85,7 @@ def sample(folder: Path, text: str) -> Loaded:
 INT96 = {"use_deprecated_int96_timestamps": True, "store_schema": False}
 
 
-def test_int96_keeps_its_range_and_precision_at_any_depth(tmp_path: Path) -> None:
+def test_int96_timestamps_keep_range_and_precision_also_in_nested_columns(tmp_path: Path) -> None:
     times = [datetime(9999, 12, 31, 23, 59, 59, 999_999), datetime(1, 1, 1), None] * 250
     texts = [one and one.isoformat() for one in times]
     assert cells_of(write(tmp_path, times, **INT96)) == texts
@@ -99,7 +99,7 @@ def test_int96_keeps_its_range_and_precision_at_any_depth(tmp_path: Path) -> Non
     assert list(loaded(write(tmp_path, late, **INT96)).refused) == ["row 1"]
 
 
-def test_int96_before_1970_as_older_pyarrow_wrote_it(tmp_path: Path) -> None:
+def test_int96_timestamps_before_1970_from_older_pyarrow_are_corrected(tmp_path: Path) -> None:
     """The sample has four times, each at 03:00: 1950-01-02, 0001-01-01, 9999-12-31 and 1500-01-02.
 
     The last one cannot be told from a time 584 years later, so `load` adds a note.
@@ -110,7 +110,7 @@ def test_int96_before_1970_as_older_pyarrow_wrote_it(tmp_path: Path) -> None:
     assert "584 years" in found.notes
 
 
-def test_legacy_calendar_is_read_as_spark_meant_it(tmp_path: Path) -> None:
+def test_dates_in_the_legacy_julian_calendar_of_spark_are_converted(tmp_path: Path) -> None:
     """Spark 4.3 wrote these numbers for midnight in Los Angeles, which was 07:52:58 in UTC."""
     names = ["0001-01-01", "1582-10-04", "1850-01-01"]
     days = pa.array([-719_164, -141_428, -43_829], pa.date32())
@@ -129,7 +129,7 @@ def test_legacy_calendar_is_read_as_spark_meant_it(tmp_path: Path) -> None:
     assert "does not name its calendar" in loaded(unknown).notes
 
 
-def test_hive_times_are_in_the_zone_of_their_writer(tmp_path: Path) -> None:
+def test_hive_timestamps_are_loaded_in_the_time_zone_that_the_file_records(tmp_path: Path) -> None:
     file = write(tmp_path, [datetime(2026, 1, 2)], {"writer.time.zone": "Asia/Tokyo"}, **INT96)
     assert cells_of(file) == ["2026-01-02T09:00:00+09:00"]
 
@@ -155,7 +155,7 @@ def test_types_that_only_spark_metadata_declares_are_loaded(
     assert cells_of(file) == expected and ("base64" in loaded(file).notes) == (kind == "binary")
 
 
-def test_range_index_of_pandas_is_a_column(tmp_path: Path) -> None:
+def test_pandas_range_index_is_loaded_as_a_column(tmp_path: Path) -> None:
     def with_index(name: str | None, rows: int) -> Path:
         index = {"kind": "range", "name": name, "start": 10, "stop": 1210, "step": 2}
         return write(tmp_path, [0] * rows, {"pandas": json.dumps({"index_columns": [index]})})
@@ -220,7 +220,7 @@ def test_types_that_only_the_stored_arrow_schema_declares_are_loaded(tmp_path: P
     assert "holds tensors" in loaded(write(tmp_path, tensors)).notes
 
 
-def test_objects_and_missing_times_of_fastparquet_are_loaded(tmp_path: Path) -> None:
+def test_object_columns_and_nat_written_by_fastparquet_are_loaded(tmp_path: Path) -> None:
     row = {"key": "a", "o": {"n": [1]}, "span": None, "at": None, "c": "2 days, 0:00:00"}
     assert sample(tmp_path, FASTPARQUET).rows == {"a": row}
 
@@ -245,14 +245,16 @@ def test_types_of_duckdb_are_loaded(tmp_path: Path) -> None:
     assert loaded(tmp_path / "rows.parquet", "j.a", "j").values == {"1.5": b'{"a": 1.50}'}
 
 
-def test_nested_nanoseconds_are_kept_and_paths_lead_into_structs(tmp_path: Path) -> None:
+def test_nested_times_keep_nanoseconds_and_dotted_paths_select_struct_fields(
+    tmp_path: Path,
+) -> None:
     kind = pa.struct([("id", pa.string()), ("at", pa.list_(pa.time64("ns")))])
     file = write(tmp_path, pa.array([{"id": "a", "at": [1]}, None], kind))
     found = loaded(file, "v.id,key", "v.at.0")
     assert found.values == {"a:0": b"00:00:00.000000001"} and list(found.refused) == ["row 2"]
 
 
-def test_corrupt_description_of_a_type_is_refused(tmp_path: Path) -> None:
+def test_file_with_corrupt_extension_type_metadata_is_refused(tmp_path: Path) -> None:
     details = {"ARROW:extension:name": "pandas.period", "ARROW:extension:metadata": "{"}
     table = pa.table([[1]], pa.schema([pa.field("key", pa.int64(), metadata=details)]))
     pq.write_table(table, tmp_path / "rows.parquet")

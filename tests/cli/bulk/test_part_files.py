@@ -79,7 +79,7 @@ def test_compressed_part_is_read_and_truncated_one_is_refused(
     assert "cannot be read" in why
 
 
-def test_hadoop_file_that_ends_within_the_size_of_a_block_is_refused(tmp_path: Path) -> None:
+def test_hadoop_file_truncated_inside_a_block_header_is_refused(tmp_path: Path) -> None:
     cut = hadoop("snappy", b"key\na\n") + hadoop("snappy", b"b\n")[:2]
     (why,) = loaded(written(tmp_path, {"0.csv.snappy": cut})).refused.values()
     assert "ends too early" in why
@@ -100,7 +100,7 @@ def test_archive_of_several_files_is_refused(tmp_path: Path) -> None:
         ("000000_0", lambda key: parquet(key=[key]), int),
     ],
 )
-def test_rows_get_their_partition_columns(
+def test_rows_get_columns_from_hive_partition_folder_names(
     tmp_path: Path, name: str, part: Callable[[str], bytes], number: type
 ) -> None:
     files = {
@@ -121,7 +121,7 @@ def test_rows_get_their_partition_columns(
     assert "pass --key" in loaded(tmp_path, None).notes
 
 
-def test_column_in_a_part_is_not_replaced_by_its_folder(tmp_path: Path) -> None:
+def test_column_in_a_file_overrides_the_value_in_its_partition_folder_name(tmp_path: Path) -> None:
     written(tmp_path, {"c=true/0.json": b'{"key": "a", "c": true}'})
     assert loaded(tmp_path).values == {"a": b'{"key": "a", "c": true}'}
 
@@ -167,7 +167,7 @@ def test_unreadable_parts_are_refused_and_the_others_are_read(tmp_path: Path) ->
         ({"_spark_metadata/0": b"v1", "0.csv": b"key\na\n"}, "batches that failed"),
     ],
 )
-def test_ambiguous_files_in_a_table_folder_get_a_note(
+def test_load_warns_about_part_files_that_it_may_misinterpret(
     tmp_path: Path, files: dict[str, bytes], note: str
 ) -> None:
     assert note in loaded(written(tmp_path, files)).notes
@@ -177,7 +177,9 @@ def test_ambiguous_files_in_a_table_folder_get_a_note(
     "log",
     ["_delta_log/0.json", ".hoodie/x", "metadata/v1.metadata.json", "delta_0000001_0000001/b"],
 )
-def test_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: str) -> None:
+def test_table_with_a_transaction_log_such_as_delta_lake_is_refused(
+    tmp_path: Path, log: str
+) -> None:
     with pytest.raises(CommandError, match="export its current rows"):
         loaded(written(tmp_path, {log: b"{}", "0.parquet": parquet(key=["deleted"])}))
 
@@ -209,7 +211,7 @@ def test_folder_of_empty_parts_is_refused(tmp_path: Path, part: bytes) -> None:
         loaded(written(tmp_path, {"_SUCCESS": b"{}", "0.json": part}))
 
 
-def test_command_loads_parts_by_several_keys_and_resumes(
+def test_load_of_part_files_with_a_composite_key_can_be_resumed(
     dr: Command, carts: Threaded, tmp_path: Path
 ) -> None:
     files = {f"c={c}/0.csv": b"id,v\n1,x\n2,y\n" for c in ("de", "fr")}
@@ -221,7 +223,7 @@ def test_command_loads_parts_by_several_keys_and_resumes(
     assert dr("keys").out.endswith(b"once/1\nonce/2\n")
 
 
-def test_folder_names_without_a_column_are_noted(tmp_path: Path) -> None:
+def test_load_warns_about_subfolders_not_named_like_hive_partitions(tmp_path: Path) -> None:
     files = {"bare/de/0.csv": b"key\na\n", "named/c=de/0.csv": b"key\na\n"}
     assert "not named COLUMN=VALUE" in loaded(written(tmp_path, files) / "bare").notes
     assert not loaded(tmp_path / "named").notes

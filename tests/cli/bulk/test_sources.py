@@ -167,7 +167,7 @@ def test_folder_files_are_stored_under_their_relative_paths(tmp_path: Path) -> N
     assert read(tmp_path) == ({b"a": b"", b"deep/er/b": b"\x00\xff"}, {})
 
 
-def test_folder_with_table_files_is_loaded_with_note(tmp_path: Path) -> None:
+def test_load_of_a_folder_warns_that_table_files_are_stored_whole(tmp_path: Path) -> None:
     (tmp_path / "_SUCCESS").touch()
     (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
     source = open_source(tmp_path, None, Columns(), SMALL)
@@ -203,7 +203,7 @@ def test_a_file_that_cannot_be_read_is_listed(
     assert read(tmp_path) == ({b"open": b"y"}, {"closed": "Permission denied"})
 
 
-def test_a_large_file_is_never_read(tmp_path: Path) -> None:
+def test_file_over_the_value_limit_is_refused_without_being_read(tmp_path: Path) -> None:
     with (tmp_path / "sparse").open("wb") as file:
         file.truncate(1 << 40)
     _, refused = read(tmp_path)
@@ -226,7 +226,7 @@ def ndjson(path: Path, *lines: str | bytes) -> Path:
     return file
 
 
-def test_whole_row_is_stored_without_value_column(tmp_path: Path) -> None:
+def test_whole_row_is_stored_if_no_value_column_is_given(tmp_path: Path) -> None:
     file = ndjson(tmp_path, '{"key": "a", "n": 1}', "", '  {"key": "b"} ')
     assert read(file) == ({b"a": b'{"key": "a", "n": 1}', b"b": b'{"key": "b"}'}, {})
 
@@ -276,7 +276,7 @@ def test_nan_becomes_null_and_duplicate_fields_are_refused(tmp_path: Path, endin
     assert [rows for note, rows in source.notes.items() if "NaN" in note] == [1]
 
 
-def test_duplicate_fields_are_refused_only_in_stored_data(tmp_path: Path) -> None:
+def test_duplicate_json_fields_are_refused_only_if_they_would_be_stored(tmp_path: Path) -> None:
     file = ndjson(
         tmp_path,
         '{"key": "a", "v": 1, "x": 1, "x": 2}',
@@ -288,7 +288,7 @@ def test_duplicate_fields_are_refused_only_in_stored_data(tmp_path: Path) -> Non
     assert items == {b"a": b"1"} and set(refused) == {"line 2", "line 3", "line 4"}
 
 
-def test_json_field_matches_other_case_if_exact_name_is_missing(tmp_path: Path) -> None:
+def test_json_field_name_falls_back_to_a_case_insensitive_match(tmp_path: Path) -> None:
     file = ndjson(tmp_path, '{"Key": "a", "V": 1}', '{"key": "b", "v": 2}', '{"KEY": "c", "v": 3}')
     assert read(file, None, "v") == ({b"a": b"1", b"b": b"2", b"c": b"3"}, {})
     file = ndjson(tmp_path, '{"Key": "a", "key": "b"}', '{"Key": "c", "KEY": "d"}')
@@ -444,7 +444,7 @@ def test_whole_csv_row_is_stored_unchanged(
     assert read(file, bounds=SizeLimits()) == ({b"a": json.dumps(stored).encode()}, {})
 
 
-def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
+def test_unnamed_columns_are_omitted_with_a_warning(tmp_path: Path) -> None:
     """Unnamed columns, such as a pandas index or remarks in a margin, are dropped with a note."""
     file = tmp_path / "rows.csv"
     file.write_text(",key,v,, \n0,a,1,,\n1,b,2,so,what\n,c,3,,\n")
@@ -466,7 +466,9 @@ def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
     assert set(read(table, "__index_level_0__")[0]) == {b"7"}
 
 
-def test_space_after_delimiter_is_removed_only_when_needed(tmp_path: Path) -> None:
+def test_space_after_delimiter_is_stripped_only_if_requested_or_to_match_a_column_name(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(SPACED)
     assert read(file, bounds=SizeLimits(), delimiter=", ") == (WANTED, {})
@@ -484,7 +486,7 @@ def test_space_after_delimiter_is_removed_only_when_needed(tmp_path: Path) -> No
         ("key,note\nx ,1 \n", b"x ", b"1 "),
     ],
 )
-def test_trailing_spaces_are_kept_and_noted_for_keys(
+def test_trailing_spaces_are_kept_and_cause_a_warning_in_keys(
     tmp_path: Path, text: str, key: bytes, value: bytes
 ) -> None:
     file = tmp_path / "rows.csv"
@@ -509,7 +511,7 @@ def test_trailing_spaces_are_kept_and_noted_for_keys(
         ("=a", ""),
     ],
 )
-def test_keys_altered_by_spreadsheet_or_pandas_are_noted(
+def test_load_warns_about_keys_that_a_spreadsheet_or_pandas_has_altered(
     tmp_path: Path, key: str, note: str
 ) -> None:
     file = tmp_path / "rows.csv"
@@ -522,7 +524,7 @@ def test_keys_altered_by_spreadsheet_or_pandas_are_noted(
     assert bool(source.notes) == bool(note)
 
 
-def test_decomposed_unicode_is_kept_and_noted(tmp_path: Path) -> None:
+def test_key_in_decomposed_unicode_is_kept_with_a_warning(tmp_path: Path) -> None:
     text = normalize("NFD", "Schlüssel,v\nKäse,1\n")
     file = tmp_path / normalize("NFD", "Küche.csv")
     file.write_text(text, "utf-8")
@@ -533,7 +535,7 @@ def test_decomposed_unicode_is_kept_and_noted(tmp_path: Path) -> None:
     assert len(list(folder)) == 1 and folder.notes[DECOMPOSED] == 1
 
 
-def test_number_and_object_keys_are_noted(tmp_path: Path) -> None:
+def test_load_warns_about_keys_that_are_floats_or_json_objects(tmp_path: Path) -> None:
     rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"id": "a"}}'
     source = open_source(ndjson(tmp_path, *rows), None, Columns(), SizeLimits())
     assert len(split(source)[0]) == 3 and sorted(source.notes.values()) == [1, 1]
@@ -656,7 +658,9 @@ def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
         ("PK\x03\x04 and so on", "Excel"),
     ],
 )
-def test_ambiguous_table_is_refused_with_explanation(tmp_path: Path, text: str, named: str) -> None:
+def test_csv_with_an_ambiguous_header_is_refused_with_explanation(
+    tmp_path: Path, text: str, named: str
+) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(text)
     with pytest.raises(CommandError, match=named):
@@ -703,7 +707,9 @@ def test_unescaped_quote_is_refused_with_advice(tmp_path: Path, row: str, advice
     assert set(refused) == {"line 3"} and advice in refused["line 3"]
 
 
-def test_backslash_escaped_quote_left_open_is_explained(tmp_path: Path) -> None:
+def test_error_for_an_unclosed_quote_names_the_backslash_escape_as_its_cause(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "rows.csv"
     file.write_text('key,v\na,1\nb,"x\\""\nc,2\n')
     items, refused = read(file, None, "v")
@@ -778,7 +784,9 @@ def test_open_quote_detection_agrees_with_csv_module(texts: list[str], dialect: 
 
 
 @pytest.mark.parametrize("bad", ["x" * 51, "lone\rreturn", "x" * 1_000_000])
-def test_a_bad_row_with_a_stray_quote_is_refused_alone(tmp_path: Path, bad: str) -> None:
+def test_invalid_row_with_a_stray_quote_does_not_affect_later_rows(
+    tmp_path: Path, bad: str
+) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(f'key,v,size\na,1,2\nb,{bad},5" pipe\nc,3,4\nd,5,6" pipe\n', newline="")
     items, refused = read(file, None, "v")
@@ -903,7 +911,7 @@ def test_object_without_key_is_refused_with_advice(
         assert not items and re.search(advice, refused["line 1"])
 
 
-def test_advice_repeats_given_options(tmp_path: Path) -> None:
+def test_command_suggested_in_an_error_repeats_the_options_of_the_user(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     file.write_text('{"products": [{"id": 1, "a name": "x"}], "total": 1}')
     refused = read(file, "id", "a name", replace(SMALL, prefix=b"p:"))[1]
@@ -919,7 +927,7 @@ def test_advice_repeats_given_options(tmp_path: Path) -> None:
         ("utf-16-le", True, "gzip -dc FILE | iconv -f utf-16le -t utf-8 | tail -n +3 |"),
     ],
 )
-def test_advice_matches_encoding_and_compression_of_file(
+def test_command_suggested_in_an_error_fits_the_encoding_and_compression_of_the_file(
     tmp_path: Path, encoding: str, is_packed: bool, steps: str
 ) -> None:
     """The suggested command decompresses and decodes first, because `tail` would break UTF-16."""
@@ -1088,7 +1096,7 @@ def test_nan_key_is_refused(tmp_path: Path) -> None:
     assert set(items) == {b"2.5"} and set(found.values()) == {why}
 
 
-def test_parquet_nan_becomes_null_with_note(tmp_path: Path) -> None:
+def test_parquet_nan_becomes_null_with_a_warning(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"key": ["a", "b"], "v": [float("nan"), 1.5]})
     source = open_source(file, None, Columns(), SizeLimits())
     assert split(source)[0] == [
@@ -1126,14 +1134,14 @@ def test_parquet_rows_are_read(tmp_path: Path) -> None:
     assert refused == {"row 3": why}
 
 
-def test_whole_parquet_row_can_be_value(tmp_path: Path) -> None:
+def test_whole_parquet_row_can_be_stored_as_the_value(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"key": ["a"], "day": [date(2026, 1, 2)], "raw": [b"\xff"]})
     [value] = read(file, bounds=SizeLimits())[0].values()
     assert json.loads(value) == {"key": "a", "day": "2026-01-02", "raw": "/w=="}
 
 
 @pytest.mark.parametrize("form", ["ndjson", "parquet"])
-def test_other_columns_of_dump_can_be_loaded(tmp_path: Path, form: str) -> None:
+def test_any_column_of_a_dump_can_be_chosen_as_key_or_value(tmp_path: Path, form: str) -> None:
     row = {"key": b"k", "value": b"v", "sibling": 1, "siblings": 2, "wall_ms": 5}
     file = tmp_path / f"dump.{form}"
     if form == "parquet":

@@ -15,7 +15,7 @@ from tests.cli.bulk.loading import loaded
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-8"])
-def test_text_with_tabs_needs_no_format(tmp_path: Path, encoding: str) -> None:
+def test_tab_separated_text_loads_without_the_format_option(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "people.txt").write_text("key\tname\r\nA1\tMüller\r\n", encoding)
     assert loaded(file).rows == {"A1": {"key": "A1", "name": "Müller"}}
 
@@ -24,7 +24,9 @@ def test_text_with_tabs_needs_no_format(tmp_path: Path, encoding: str) -> None:
     ("rows", "is_noted"),
     [("a,1\nTotal,1\n,\n", True), ("Total,1\na,1\n", False), ("a,1\nTotally,1\n", False)],
 )
-def test_a_last_row_of_totals_gets_a_note(tmp_path: Path, rows: str, is_noted: bool) -> None:
+def test_load_warns_if_the_last_row_looks_like_spreadsheet_totals(
+    tmp_path: Path, rows: str, is_noted: bool
+) -> None:
     (file := tmp_path / "sales.csv").write_text(f"key,price\n{rows}")
     found = loaded(file)
     assert len(found.rows) == 2 and ("delete the key 'Total" in found.notes) == is_noted

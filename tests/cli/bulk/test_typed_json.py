@@ -38,7 +38,9 @@ def from_text(folder: Path, text: Any, key: str, value: str | None = None) -> Lo
 
 @pytest.mark.parametrize("indent", [None, 4])
 @pytest.mark.parametrize("export", [ITEM, {"Item": ITEM}, [ITEM], SCAN, {"Count": 1} | SCAN])
-def test_dynamodb_items_become_plain(tmp_path: Path, export: Any, indent: int | None) -> None:
+def test_dynamodb_items_are_stored_without_type_wrappers(
+    tmp_path: Path, export: Any, indent: int | None
+) -> None:
     text = json.dumps(export, indent=indent)
     found = from_text(tmp_path, text, "pk,sk")
     assert found.rows == {f"user#1:{DIGITS}": PLAIN} and "DynamoDB" in found.notes
@@ -68,7 +70,9 @@ def test_row_that_only_resembles_a_dynamodb_scan_is_stored_unchanged(
     assert from_text(tmp_path, text, "id").rows == rows
 
 
-def test_removal_of_json_type_wrappers_is_noted_for_a_single_field_too(tmp_path: Path) -> None:
+def test_load_reports_removed_type_wrappers_also_if_only_one_field_is_stored(
+    tmp_path: Path,
+) -> None:
     written(
         tmp_path, {"a.json": b'{"_id": {"$numberInt": "1"}, "doc": {"n": {"$numberLong": "5"}}}'}
     )
@@ -77,7 +81,9 @@ def test_removal_of_json_type_wrappers_is_noted_for_a_single_field_too(tmp_path:
 
 
 @pytest.mark.parametrize("key", ["email", "EMAIL"])
-def test_documents_with_a_plain_key_are_stored_as_written(tmp_path: Path, key: str) -> None:
+def test_mongodb_documents_keep_type_wrappers_if_their_key_field_has_none(
+    tmp_path: Path, key: str
+) -> None:
     text = json.dumps(
         {"_id": {"$oid": OID}, "email": "a", "at": {"$date": 0}}, separators=(",", ":")
     )
@@ -87,7 +93,7 @@ def test_documents_with_a_plain_key_are_stored_as_written(tmp_path: Path, key: s
 
 
 @pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
-def test_key_option_selects_the_same_field_in_all_rows(
+def test_row_is_refused_if_the_key_option_is_a_field_name_in_only_some_rows(
     tmp_path: Path, key: str, other: Any
 ) -> None:
     for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):
@@ -96,7 +102,7 @@ def test_key_option_selects_the_same_field_in_all_rows(
         assert "two kinds of rows" in found.refused["line 2"]
 
 
-def test_export_folder_is_checked_against_its_manifest(tmp_path: Path) -> None:
+def test_dynamodb_export_folder_is_checked_against_its_manifest(tmp_path: Path) -> None:
     listed = [json.dumps({"dataFileS3Key": f"x/AWSDynamoDB/1/data/{n}.json.gz"}) for n in "abc"]
     files = {
         "1/_started": b"",
@@ -110,7 +116,7 @@ def test_export_folder_is_checked_against_its_manifest(tmp_path: Path) -> None:
     assert list(found.values) == ["user#1"] and list(found.refused) == ["1/data/c.json.gz"]
 
 
-def test_incremental_export_is_refused(tmp_path: Path) -> None:
+def test_incremental_dynamodb_export_is_refused(tmp_path: Path) -> None:
     change = {"Metadata": {"WriteTimestampMicros": {"N": "1"}}, "Keys": ITEM, "NewImage": ITEM}
     assert "load a full export" in from_text(tmp_path, change, "pk").refused["line 1"]
 
@@ -131,7 +137,9 @@ def test_incremental_export_is_refused(tmp_path: Path) -> None:
         ({"$timestamp": {"t": 1, "i": 2}}, {"$timestamp": {"t": 1, "i": 2}}),
     ],
 )
-def test_mongodb_values_become_plain(tmp_path: Path, typed: Any, plain: Any) -> None:
+def test_mongodb_values_are_stored_without_type_wrappers(
+    tmp_path: Path, typed: Any, plain: Any
+) -> None:
     document = {"_id": {"$oid": OID}, "v": typed}
     for export in (document, [document]):
         found = from_text(tmp_path, export, "_id")
@@ -153,19 +161,21 @@ def test_mongodb_values_become_plain(tmp_path: Path, typed: Any, plain: Any) -> 
         ({"a": "x\\", "b": "y:z"}, "a,b", "x\\\\:y:z"),
     ],
 )
-def test_key_is_found_and_row_is_stored_as_written(
+def test_key_option_extracts_the_key_and_leaves_the_json_row_unchanged(
     tmp_path: Path, row: Any, key: str, stored: str
 ) -> None:
     assert from_text(tmp_path, row, key).rows == {stored: row}
 
 
-def test_key_path_may_enter_a_dynamodb_item_or_a_mongodb_id(tmp_path: Path) -> None:
+def test_dotted_key_path_selects_fields_inside_a_dynamodb_item_or_a_mongodb_id(
+    tmp_path: Path,
+) -> None:
     assert from_text(tmp_path, {"Item": ITEM}, "Item.pk", "Item").rows == {"user#1": PLAIN}
     document = {"_id": {"user": {"$oid": OID}, "n": {"$numberInt": "2"}}}
     assert list(from_text(tmp_path, document, "_id.user,_id.n").rows) == [f"{OID}:2"]
     assert list(from_text(tmp_path, document, "_id.user,_id.other").refused) == ["line 1"]
 
 
-def test_key_with_an_empty_field_is_refused(tmp_path: Path) -> None:
+def test_composite_key_with_an_empty_field_is_refused(tmp_path: Path) -> None:
     found = loaded(written(tmp_path, {"0.csv": b"a,b,v\n,,1\nx,,2\n,y,3\nx,y,4\n"}), "a,b")
     assert list(found.values) == ["x:y"] and len(found.refused) == 3

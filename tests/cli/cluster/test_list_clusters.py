@@ -29,7 +29,7 @@ def test_clusters_command_succeeds_when_there_are_none(dr: Command) -> None:
 
 
 @pytest.mark.extended
-def test_running_silent_and_stopped_clusters_are_listed(
+def test_running_unresponsive_and_stopped_clusters_are_listed(
     dr: Command, carts: Threaded, at_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_or_read(at_home / "data" / "two", "two", SAID)
@@ -74,7 +74,7 @@ def test_clusters_being_started_or_stopped_are_listed_as_such(dr: Command, at_ho
 
 
 @pytest.mark.parametrize("held", ["", "4711", "4711 a/b"])
-def test_start_lock_without_valid_cluster_name_is_not_listed(
+def test_lock_file_with_an_invalid_name_is_not_listed_as_a_starting_cluster(
     dr: Command, at_home: Path, held: str
 ) -> None:
     """A start lock without a valid cluster name is ignored.

@@ -24,7 +24,7 @@ def test_every_setting_can_be_given_on_the_command_line():
     assert settings_from(parse_settings(texts)) == Settings()
 
 
-def test_change_shows_its_plan_and_asks(dr, fake):
+def test_settings_change_shows_its_plan_and_requires_confirmation(dr, fake):
     assert "limits.sibling_bytes: " in dr("settings", "value_bytes=5MB", "--dry-run").err
     assert dr("settings", "value_bytes=5MB").code == 2 and not fake.done
     assert dr("settings", "value_bytes=5MB", "--yes").code == 0 and fake.done == ALL

@@ -29,7 +29,9 @@ from tests.support.loopback import Threaded
 # ---- start
 
 
-def test_start_saves_profile_with_ray_it_launched(dr: Command, fake: FakeRay) -> None:
+def test_start_records_the_ray_instance_it_launched_in_the_cluster_profile(
+    dr: Command, fake: FakeRay
+) -> None:
     done = dr("start", "carts", "--nodes", "7", "--r", "1", "--zones", "a,b")
     assert done.code == 0 and b"127.0.0.1:7400" in done.out
     [(name, options)] = fake.started
@@ -170,7 +172,7 @@ def test_start_plan_lists_machines_of_given_ray_cluster(dr: Command, fake: FakeR
     assert done.code != 0 and "4 machines of the Ray cluster have the label" in done.err
 
 
-def test_start_plans_and_passes_nodes_per_machine(dr: Command, fake: FakeRay) -> None:
+def test_start_shows_and_applies_the_nodes_per_machine_option(dr: Command, fake: FakeRay) -> None:
     fake.machines = [Machine(f"m{i}", "", f"192.0.2.{i}", cores=i + 2) for i in range(3)]
     there = "--ray-address", "192.0.2.9:6379", "--nodes-per-machine"
     done = dr("start", "carts", *there, "cores", "--dry-run")
@@ -216,7 +218,7 @@ def test_start_with_one_node_sets_n_r_w_to_1_and_warns(dr: Command, fake: FakeRa
 # ---- start without a name
 
 
-def test_start_without_name_uses_only_stopped_cluster(
+def test_start_without_a_name_picks_the_single_stopped_cluster(
     dr: Command, fake: FakeRay, alive: None, at_home: Path
 ) -> None:
     """`start` without a name restarts the only stopped cluster instead of creating a new one."""

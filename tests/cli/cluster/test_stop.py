@@ -29,7 +29,7 @@ def test_stop_of_a_stopped_cluster_succeeds(dr: Command, fake: FakeRay, at_home:
     assert dr("stop", "saucers").code == 7 and fake.stopped == []
 
 
-def test_stale_profile_is_ignored_and_can_be_stopped(
+def test_saved_profile_of_a_dead_cluster_is_ignored_and_stop_still_succeeds(
     dr: Command, fake: FakeRay, alive: None, at_home: Path
 ) -> None:
     """A dead cluster's profile is ignored when choosing the default, and `stop` removes it."""
@@ -141,7 +141,7 @@ def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
         (ClusterNotFoundError("?"), 0, ["/tmp/dr-played"]),
     ],
 )
-def test_stop_ends_unresponsive_ray_but_not_one_of_other_version(
+def test_stop_ends_an_unresponsive_ray_instance_unless_its_ray_version_differs(
     dr: Command,
     fake: FakeRay,
     alive: None,

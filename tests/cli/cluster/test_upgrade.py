@@ -75,7 +75,7 @@ def test_upgrade_shows_feature_levels_if_the_versions_are_equal(
 
 
 @pytest.mark.parametrize("version", ["0.9", "0.9.dev0"])
-def test_upgrade_suggests_all_only_for_a_development_build(
+def test_upgrade_suggests_the_all_option_only_for_a_development_build(
     dr: Command, fake: FakeCluster, version: str
 ) -> None:
     fake.plan = replace(fake.plan, version=version, turns=())
@@ -95,7 +95,9 @@ def test_upgrade_all_option_restarts_every_member(dr: Command, fake: FakeCluster
     assert dr("upgrade", "--yes", "--all").code == 0 and fake.everybody
 
 
-def test_upgrade_needs_no_confirmation_if_all_are_current(dr: Command, fake: FakeCluster) -> None:
+def test_upgrade_needs_no_confirmation_if_all_members_are_up_to_date(
+    dr: Command, fake: FakeCluster
+) -> None:
     fake.plan = Upgrade("0.9", FOUND, ())
     done = dr("upgrade", "--json")
     assert (done.code, fake.waited) == (0, None)
@@ -117,7 +119,9 @@ def test_upgrade_with_encrypt_option_shows_current_encryption(
     assert stderr.endswith("run `dynamo-ray upgrade --encrypt /tls` again to continue\n")
 
 
-def test_upgrade_ends_leftover_substitute_coordinator(dr: Command, fake: FakeCluster) -> None:
+def test_upgrade_stops_a_temporary_coordinator_left_by_an_earlier_upgrade(
+    dr: Command, fake: FakeCluster
+) -> None:
     fake.plan = Upgrade("0.9", FOUND, (), ends=("c0",))
     done = dr("upgrade", "--yes")
     assert fake.waited and "0.9: end c0, which stood in for a coordinator\n" in done.err

@@ -159,7 +159,7 @@ def test_signal_ends_demo_with_130_and_cannot_interrupt_cleanup(
         {"cart": ["milk"]},
     ],
 )
-def test_demo_succeeds_only_if_every_measure_is_good(wrong: dict[str, Any]) -> None:
+def test_demo_succeeds_only_if_all_its_checks_pass(wrong: dict[str, Any]) -> None:
     fields = {name: getattr(GOOD, name) for name in Measurements.__slots__}
     assert GOOD.ok and not Measurements(**{**fields, **wrong}).ok
 
@@ -179,12 +179,12 @@ def test_demo_with_lost_write_exits_1_and_counts_it(
     assert (shown.code, shown.json["ok"], shown.json["lost"]) == (code, not lost, lost)
 
 
-def test_demo_with_missing_tree_exits_2(dr: Command, tmp_path: Path) -> None:
+def test_demo_with_a_missing_input_folder_exits_2(dr: Command, tmp_path: Path) -> None:
     assert dr("demo", "--tree", str(tmp_path / "nowhere")).code == 2
 
 
 @pytest.mark.extended
-def test_demo_removes_an_item_while_an_owner_that_holds_it_is_away(tmp_path: Path) -> None:
+def test_demo_removes_a_cart_item_while_a_replica_of_the_cart_is_down(tmp_path: Path) -> None:
     story = DemoScript([], "", TREE, 1, Narrator(0.0))
 
     async def scenario() -> None:
@@ -207,7 +207,7 @@ def test_demo_removes_an_item_while_an_owner_that_holds_it_is_away(tmp_path: Pat
     assert (story.measures.cart, story.measures.failed_requests) == (["bread", "milk"], 1)
 
 
-def test_demo_puts_with_the_context_of_its_get(tmp_path: Path) -> None:
+def test_demo_writes_each_key_with_the_causal_context_of_a_preceding_read(tmp_path: Path) -> None:
     story = DemoScript([], "", TREE, 1, Narrator(0.0))
 
     async def scenario() -> set[bytes]:

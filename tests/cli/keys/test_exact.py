@@ -28,7 +28,7 @@ def known(request: pytest.FixtureRequest) -> None:
         request.getfixturevalue("carts")
 
 
-def test_an_exact_key_is_written_read_and_deleted(dr: Command) -> None:
+def test_linearizable_key_is_written_read_and_deleted(dr: Command) -> None:
     raw = bytes(range(256))
     assert dr("put", "e-raw", "-", "--exact", stdin=raw).code == 0
     found = dr("get", "e-raw", "--exact")
@@ -37,7 +37,7 @@ def test_an_exact_key_is_written_read_and_deleted(dr: Command) -> None:
     assert dr("get", "e-raw", "--exact").code == 3
 
 
-def test_renew_and_wait_follow_a_lease_until_it_expires(dr: Command) -> None:
+def test_renew_sets_a_new_ttl_and_wait_returns_when_the_key_expires(dr: Command) -> None:
     assert dr("renew", "e-lease", "60").code == 10
     unchanged = dr("wait", "e-lease", "--timeout", "1")
     assert unchanged.code == 10 and "did not change within 1 s" in unchanged.err
@@ -51,7 +51,7 @@ def test_renew_and_wait_follow_a_lease_until_it_expires(dr: Command) -> None:
     assert (ended.code, ended.out) == (0, b"0\n")
 
 
-def test_exact_and_ordinary_keys_have_separate_namespaces(dr: Command) -> None:
+def test_linearizable_and_ordinary_keys_have_separate_namespaces(dr: Command) -> None:
     dr("put", "e-both", "exact", "--exact")
     dr("put", "e-both", "ordinary")
     assert dr("get", "e-both", "--exact").out == b"exact"
@@ -94,12 +94,12 @@ def test_if_version_0_matches_only_absent_key(dr: Command) -> None:
     assert dr("put", "e-zero", "2", "--if-version", "0").code == 2
 
 
-def test_get_of_absent_exact_key_exits_3(dr: Command) -> None:
+def test_get_of_an_absent_linearizable_key_exits_3(dr: Command) -> None:
     none = dr("get", "e-none", "--exact", "--json")
     assert (none.code, none.json["found"], none.json["version"]) == (3, False, 0)
 
 
-def test_a_counter_prints_its_sum(dr: Command) -> None:
+def test_add_command_prints_the_new_value_of_the_counter(dr: Command) -> None:
     assert dr("add", "e-visits").out == b"1\n"
     assert dr("add", "e-visits", "41").out == b"42\n"
     assert dr("add", "e-visits", "-2", "--json").json["sum"] == 40
@@ -113,7 +113,7 @@ def test_add_accepts_exact_option_and_negative_numbers(dr: Command) -> None:
     assert dr("add", "e-down", "--exact").out == b"-1\n"
 
 
-def test_message_hints_at_same_key_in_other_namespace(dr: Command) -> None:
+def test_message_for_a_missing_key_says_if_it_exists_in_the_other_namespace(dr: Command) -> None:
     dr("put", "e-held", "me", "--exact")
     nothing = dr("get", "e-held")
     assert nothing.code == 3 and "not found; there is an exact key of that name" in nothing.err
@@ -129,7 +129,7 @@ def test_message_hints_at_same_key_in_other_namespace(dr: Command) -> None:
     assert dr("delete", "o-held").err == "'o-held' held nothing\n"
 
 
-def test_add_notes_that_ordinary_key_is_unchanged(dr: Command) -> None:
+def test_add_warns_that_an_ordinary_key_of_the_same_name_is_unchanged(dr: Command) -> None:
     dr("put", "o-count", "5")
     first = dr("add", "o-count")
     assert first.out == b"1\n" and "the ordinary key is unchanged" in first.err
@@ -176,7 +176,7 @@ def test_lifetime_over_100_years_is_dumped_and_loaded_as_100_years(
 
 
 @pytest.mark.parametrize("name", ["all.ndjson", "all.parquet"])
-def test_a_dump_of_exact_keys_loads_back(
+def test_dump_of_linearizable_keys_can_be_loaded_again(
     dr: Command, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:
     file = str(tmp_path / name)
@@ -200,7 +200,7 @@ def test_a_dump_of_exact_keys_loads_back(
 
 
 @pytest.mark.parametrize("name", ["locks.ndjson", "locks.parquet"])
-def test_a_lock_that_was_dumped_still_expires(
+def test_linearizable_key_keeps_its_expiry_through_dump_and_load(
     dr: Command, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:
     file = str(tmp_path / name)
@@ -220,7 +220,7 @@ def test_a_lock_that_was_dumped_still_expires(
 
 
 @pytest.mark.parametrize("name", ["all.ndjson", "all.parquet"])
-def test_dump_of_exact_keys_is_refused_by_ordinary_load(
+def test_load_refuses_a_dump_of_linearizable_keys_without_the_exact_option(
     dr: Command, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:
     file = str(tmp_path / name)
@@ -231,7 +231,9 @@ def test_dump_of_exact_keys_is_refused_by_ordinary_load(
     assert dr("get", "visits").code == 3
 
 
-def test_exact_load_keeps_only_first_of_concurrent_values(dr: Command, tmp_path: Path) -> None:
+def test_load_as_linearizable_keys_keeps_only_the_first_of_concurrent_values(
+    dr: Command, tmp_path: Path
+) -> None:
     dr("put", "e-two", "first")
     dr("put", "e-two", "second", "--concurrent")
     file = tmp_path / "two.ndjson"
@@ -243,7 +245,9 @@ def test_exact_load_keeps_only_first_of_concurrent_values(dr: Command, tmp_path:
     assert dr("get", "e-two", "--exact").out == b"first"
 
 
-def test_where_and_verify_show_voting_replicas_of_exact_key(dr: Command, fragile: Threaded) -> None:
+def test_where_and_verify_show_the_voting_replicas_of_a_linearizable_key(
+    dr: Command, fragile: Threaded
+) -> None:
     for i in range(20):
         dr("put", f"k{i}", "v", "--exact")
     found = dr("where", "k1", "--exact", "--json")
@@ -266,7 +270,7 @@ def test_where_and_verify_show_voting_replicas_of_exact_key(dr: Command, fragile
     assert lost.code == 9 and "1 of 3 owners vote, and 2 are needed" in lost.err
 
 
-def test_status_names_node_that_lost_its_registers(dr: Command, fragile: Threaded) -> None:
+def test_status_names_a_node_that_lost_its_paxos_state(dr: Command, fragile: Threaded) -> None:
     cluster = fragile.cluster
     dr("put", "k", "v", "--exact")
     for name in ("n1", "n2", "n3"):
@@ -277,7 +281,9 @@ def test_status_names_node_that_lost_its_registers(dr: Command, fragile: Threade
     assert "n3 does not vote on exact keys of" in output and "start those that are down" in output
 
 
-def test_status_and_dump_count_exact_keys(dr: Command, fragile: Threaded, tmp_path: Path) -> None:
+def test_status_and_dump_count_linearizable_keys(
+    dr: Command, fragile: Threaded, tmp_path: Path
+) -> None:
     dr("put", "ordinary", "v")
     assert b"EXACT" not in dr("status").out
     assert "exact" not in dr("dump", str(tmp_path / "before.ndjson")).err
@@ -297,7 +303,7 @@ def test_status_and_dump_count_exact_keys(dr: Command, fragile: Threaded, tmp_pa
     assert "exact keys there are refused" in dr("status").out.decode()
 
 
-def test_backup_commands_count_exact_keys(
+def test_backup_commands_count_linearizable_keys(
     dr: Command, fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = fragile.cluster

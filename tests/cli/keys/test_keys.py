@@ -81,7 +81,7 @@ def test_get_of_siblings_exits_6_and_lists_them_on_stderr(dr: Command) -> None:
     assert [line["utf8"] for line in every.lines] == ["first", "second"]
 
 
-def test_a_context_resolves_siblings(dr: Command) -> None:
+def test_put_with_the_context_of_a_read_replaces_all_siblings(dr: Command) -> None:
     dr("put", "merge", "a")
     dr("put", "merge", "b", "--concurrent")
     seen = dr("get", "merge", "--json")
@@ -121,7 +121,7 @@ def test_non_utf8_arguments_are_stored_unchanged(dr: Command) -> None:
     assert dr("get", "caf?").code == 3
 
 
-def test_a_value_expires(dr: Command) -> None:
+def test_value_put_with_a_ttl_expires(dr: Command) -> None:
     dr("put", "brief", "v", "--ttl", "0.05")
     assert soon(lambda: dr("get", "brief"), lambda found: found.code == 3).code == 3
 

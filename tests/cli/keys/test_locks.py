@@ -135,14 +135,16 @@ def test_locked_command_runs_in_terminal_foreground(
     assert dr("get", "l-tty", "--exact").code == 3
 
 
-def test_missing_command_takes_no_lock(dr: Command, carts: Threaded) -> None:
+def test_lock_is_not_taken_if_the_command_to_run_does_not_exist(
+    dr: Command, carts: Threaded
+) -> None:
     none = dr("lock", "l-none", "--", "no-such-program-here")
     assert none.code == 2 and "command not found: 'no-such-program-here'" in none.err
     assert dr("lock", "l-none").code == 2
     assert dr("get", "l-none", "--exact").code == 3
 
 
-def test_command_ends_before_unrenewable_lock_expires(
+def test_command_is_terminated_before_its_lock_expires_if_renewal_fails(
     fragile: Threaded, begin: Begin, tmp_path: Path
 ) -> None:
     beats = tmp_path / "beats"

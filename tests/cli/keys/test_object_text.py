@@ -15,7 +15,7 @@ from tests.support.loopback import Threaded
 
 
 @pytest.mark.extended
-def test_only_a_terminal_gets_the_decoded_value(
+def test_get_decodes_a_stored_python_object_only_if_stdout_is_a_terminal(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = pyarrow.table({"\x1b[2J": [1]})  # Arrow prints the names of columns unescaped

@@ -43,7 +43,9 @@ def test_get_prefix_prints_keys_with_values(dr: Command) -> None:
     assert dr("get", "both:1", "--prefix", "").out == dr("get", "both:1").out
 
 
-def test_get_prefix_with_exact_prints_exact_keys_with_values(dr: Command) -> None:
+def test_get_by_prefix_with_the_exact_option_prints_linearizable_keys_and_values(
+    dr: Command,
+) -> None:
     fill(dr, "exactly", "--exact")
     assert dr("get", "--prefix", "exactly:").code == 3
     assert len(dr("get", "--prefix", "exactly:", "--exact").out.splitlines()) == 12
@@ -113,7 +115,7 @@ def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:
 
 
 @pytest.mark.extended
-def test_exact_option_limits_listing_and_deletion_to_exact_keys(dr: Command) -> None:
+def test_exact_option_limits_listing_and_deletion_to_linearizable_keys(dr: Command) -> None:
     fill(dr, "space", "--exact")
     dr("put", "space:other", "v")
     assert dr("keys", "space:").out == b"space:other\n"
@@ -134,7 +136,7 @@ def test_dump_with_prefix_contains_only_matching_keys(
     assert sorted(row["key"] for row in rows) == sorted(f"part:{n}" for n in range(12))
 
 
-def test_exact_dump_with_prefix_avoids_full_scan(
+def test_dump_of_linearizable_keys_by_prefix_avoids_a_full_scan(
     dr: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(dr, "few", "--exact")

@@ -50,6 +50,6 @@ def test_value_exactly_at_size_limit_is_accepted(monkeypatch: pytest.MonkeyPatch
     assert asyncio.run(read_value("x" * 100, None, CLIENT)) == b"x" * 100
 
 
-def test_large_file_is_refused_with_the_setting_that_allows_it(dr, carts, tmp_path) -> None:
+def test_error_for_an_oversized_file_names_the_setting_to_raise(dr, carts, tmp_path) -> None:
     (tmp_path / "photo").write_bytes(bytes(5_000_000))
     assert "limits.value_bytes=5MiB" in dr("put", "photo", "-f", str(tmp_path / "photo")).err

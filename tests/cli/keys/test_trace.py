@@ -32,7 +32,7 @@ def test_trace_is_shown_for_absent_key(dr: Command) -> None:
     assert found.code == 3 and "not found" in found.err and "fetch" in found.err
 
 
-def test_exact_keys_are_traced_too(dr: Command) -> None:
+def test_trace_option_also_works_for_linearizable_keys(dr: Command) -> None:
     assert "operate" in dr("put", "lock", "1", "--exact", "--trace").err
     found = dr("get", "lock", "--exact", "--trace", "--json")
     assert found.json["traces"][0]["operation"] == "exact get" and found.err == ""

@@ -16,7 +16,9 @@ def test_where_shows_partition_and_owners_of_key(dr: Command, carts: Threaded) -
     assert " ".join(place["owners"]) in text
 
 
-def test_a_suspected_owner_is_marked(dr: Command, fragile: Threaded) -> None:
+def test_where_labels_a_replica_that_is_suspected_to_be_down(
+    dr: Command, fragile: Threaded
+) -> None:
     owner = fragile.cluster.owners_of(b"k")[0]
     fragile.run(fragile.cluster.kill_node(owner))
     marked = f"{owner} (suspected)".encode()

@@ -32,7 +32,7 @@ def ran(temp: Path, member: str, pid: int, text: str, cluster: str = "carts") ->
     os.utime(next(temp.rglob(log.stem)), (pid, pid))
 
 
-def test_log_has_the_processes_of_one_member_in_order(dr: Command, temp: Path) -> None:
+def test_logs_shows_the_successive_processes_of_a_member_in_order(dr: Command, temp: Path) -> None:
     ran(temp, "n2", 20, "second \x1b[2J\n")
     ran(temp, "n2", 9, "first\n")
     ran(temp, "n21", 11, "another member\n")
@@ -44,7 +44,9 @@ def test_log_has_the_processes_of_one_member_in_order(dr: Command, temp: Path) -
     assert unknown.code == 3 and "there are logs of n2, n21" in unknown.err
 
 
-def test_crash_loop_and_long_log_are_cut_to_their_ends(dr: Command, temp: Path) -> None:
+def test_logs_shows_only_the_latest_processes_and_the_tail_of_a_long_log(
+    dr: Command, temp: Path
+) -> None:
     for pid in range(1, 30):
         ran(temp, "n2", pid, "")
     ran(temp, "n2", 30, "x" * MAX_BYTES + "end")
@@ -53,7 +55,7 @@ def test_crash_loop_and_long_log_are_cut_to_their_ends(dr: Command, temp: Path) 
     assert len(last["text"]) == MAX_BYTES and last["text"].endswith("end") and last["omitted_bytes"]
 
 
-def test_machines_are_merged_and_a_silent_one_is_reported(
+def test_logs_of_all_machines_are_merged_and_an_unresponsive_machine_is_reported(
     dr: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ran(tmp_path / "a", "c1", 2, "after the move")
@@ -71,7 +73,7 @@ def test_machines_are_merged_and_a_silent_one_is_reported(
 
 
 @pytest.mark.ray
-def test_warning_of_a_real_member_is_shown_with_its_time(
+def test_logs_shows_the_warning_of_a_running_member_with_its_timestamp(
     dr: Command, real_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray

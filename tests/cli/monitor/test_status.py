@@ -49,7 +49,9 @@ def test_status_shows_encryption_and_certificate_expiry(
         assert "written   encrypted until 2099-12-24   HEALTHY" in dr("status").out.decode()
 
 
-def test_status_as_json(dr: Command, carts: Threaded) -> None:
+def test_status_with_the_json_option_prints_the_cluster_state_as_json(
+    dr: Command, carts: Threaded
+) -> None:
     known = dr("status", "--json").json
     assert known["schema"] == "dynamo_ray.status/1" and known["healthy"]
     assert [node["name"] for node in known["nodes"]] == ["n1", "n2", "n3", "n4", "n5"]

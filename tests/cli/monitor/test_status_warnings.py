@@ -112,7 +112,9 @@ def test_status_reports_partially_encrypted_cluster(capsys: pytest.CaptureFixtur
     assert "encrypted" not in shown(capsys, nodes[0])
 
 
-def test_an_estimated_number_of_keys_is_marked(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_an_estimated_key_count_with_a_tilde(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     text = shown(capsys, node_with(1, live_keys=300_000, live_keys_estimated=True), node_with(2))
     assert "~300,000" in text and " 400,000" in text
 
@@ -146,7 +148,9 @@ def test_status_shows_the_latest_automatic_node_changes(capsys: pytest.CaptureFi
     assert "gone for 300 s" in text and "added n4" in text and "n2 stays" in text
 
 
-def test_status_shows_a_node_without_weight_as_drained(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_a_node_with_weight_zero_as_drained(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     nodes = node_with(1, weight=0), node_with(2, weight=0, owned=3), node_with(3)
     head, _, *rows = shown(capsys, *nodes).splitlines()
     assert [row.split()[1] for row in rows[:3]] == ["drained", "draining", "up"]
@@ -167,7 +171,7 @@ def test_status_has_a_short_repr_and_a_table_for_notebooks() -> None:
     ]
 
 
-def test_status_has_the_advice_of_coordinators() -> None:
+def test_status_includes_warnings_reported_by_coordinators() -> None:
     pool = [{"name": "c1", "advice": ["c1: renew it", "restart"]}]
     known = Status("c", "00", 1, 1, 1, 8, "written", [node_with(1, advice=["n1: renew it"])], pool)
     assert [*status_warnings._advice(known)] == ["n1, c1: renew it", "restart"]

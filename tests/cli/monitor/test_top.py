@@ -58,7 +58,7 @@ def test_top_fits_terminal_and_reports_down_node(nodes: int, width: int, height:
     assert row.split()[1] == "down" and "━" in row
 
 
-def test_top_marks_an_estimated_number_of_keys() -> None:
+def test_top_shows_an_estimated_key_count_with_a_tilde() -> None:
     history = History()
     nodes = node("n1", live_keys=7000, live_keys_estimated=True), node("n2", live_keys=8000)
     history.add(sample(1000.0, *nodes))
@@ -66,7 +66,7 @@ def test_top_marks_an_estimated_number_of_keys() -> None:
     assert " ~7,000" in shown and " 8,000" in shown
 
 
-def test_top_shows_a_node_without_weight_as_status_does() -> None:
+def test_top_shows_a_node_with_weight_zero_as_drained() -> None:
     history = History()
     nodes = node("n1"), node("n2", weight=0, owned=0), node("n3", weight=0, owned=5)
     history.add(sample(1000.0, *nodes))
@@ -92,7 +92,7 @@ def test_top_lists_events_with_time() -> None:
     assert f"{clock}  n2 does not answer any more" in lines_of(history_of(3), 80, 24)
 
 
-def test_top_draws_only_observed_time_span() -> None:
+def test_top_charts_only_the_time_since_it_began_to_poll() -> None:
     history = History()
     for second in range(31):
         history.add(sample(1000.0 + second, metrics={"c1": counts(50 * second)}))

@@ -87,7 +87,7 @@ def test_ui_without_cluster_exits_7(dr: Command) -> None:
     assert done.code == 7 and done.out == b"" and "dynamo-ray start" in done.err
 
 
-def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
+def test_demo_web_page_shows_the_events_and_the_final_message(carts: Threaded) -> None:
     with demo_page("carts", wanted=True) as page:
         assert f":{METRICS_PORT}/" not in page.link, "this port is for `metrics --listen`"
         page.note("kill -9 1234")
@@ -103,7 +103,7 @@ def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
     assert "page" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_demo_without_a_page_has_no_link() -> None:
+def test_disabled_demo_web_page_has_no_url_and_ignores_events() -> None:
     with demo_page("carts", wanted=False) as page:
         page.note("unheard")
         page.end("unheard")

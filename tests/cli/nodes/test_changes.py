@@ -312,7 +312,7 @@ def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.extended
-def test_only_a_node_without_weight_is_called_drained(
+def test_only_a_node_with_weight_zero_is_reported_as_drained(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:
     assert "n2 is drained" in dr("node", "drain", "n2", "--yes").err

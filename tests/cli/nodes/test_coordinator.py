@@ -27,7 +27,9 @@ def test_coordinator_scale_requires_confirmation(dr: Command, fake: FakeRay) -> 
     assert fake.scaled == [4] and "c3 is up\n" in done.err
 
 
-def test_coordinator_scale_shrinks_pool_or_changes_nothing(dr: Command, fake: FakeRay) -> None:
+def test_coordinator_scale_stops_surplus_coordinators_and_is_a_no_op_at_the_same_size(
+    dr: Command, fake: FakeRay
+) -> None:
     dr("start", "carts")
     done = dr("coordinator", "scale", "1", "--yes")
     assert done.code == 0 and done.out == b"" and "end c2\n" in done.err

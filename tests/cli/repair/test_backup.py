@@ -73,7 +73,7 @@ def test_backup_create_verify_and_restore_round_trip(
     assert dr("get", "k0").out == b"newer" and dr("get", "k4").code == 3
 
 
-def test_restore_says_what_it_leaves_and_overwrite_undoes_it(
+def test_restore_keeps_and_reports_later_changes_unless_overwrite_is_given(
     dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
 ) -> None:
     inside("fragile", fragile)
@@ -133,7 +133,7 @@ def test_a_cluster_handle_backs_up_and_restores(
         assert "use the prefix 'langgraph/head/t1/'" in caplog.text
 
 
-def test_restore_shows_what_it_selects_and_what_the_backup_lacks(
+def test_restore_reports_the_keys_that_a_prefix_selects_and_those_not_backed_up(
     dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
 ) -> None:
     inside("fragile", fragile)

@@ -201,7 +201,7 @@ def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: P
     store.close()
 
 
-def test_verify_counts_only_owned_partitions_as_awaiting_comparison(
+def test_verify_counts_only_owned_partitions_as_awaiting_anti_entropy(
     dr: Command, cluster: Path
 ) -> None:
     """Doubted partitions that the node does not own are not counted as awaiting comparison."""
@@ -255,7 +255,7 @@ def _votes(voter: Path) -> tuple[set[bytes], frozenset[int]]:
 
 
 @pytest.mark.extended
-def test_damaged_register_is_found_and_marked_doubted_after_repair(
+def test_damaged_paxos_state_is_found_and_flagged_as_incomplete_by_repair(
     dr: Command, voter: Path
 ) -> None:
     assert dr("data", "verify", str(voter)).code == 0
@@ -279,7 +279,7 @@ def test_damaged_register_is_found_and_marked_doubted_after_repair(
     assert {name: after[name] for name in alike} == {name: before[name] for name in alike}
 
 
-def test_lost_register_folder_marks_all_partitions_doubted_on_repair(
+def test_repair_flags_all_partitions_as_incomplete_if_the_paxos_folder_is_lost(
     dr: Command, voter: Path
 ) -> None:
     shutil.rmtree(voter / "exact")
@@ -291,7 +291,7 @@ def test_lost_register_folder_marks_all_partitions_doubted_on_repair(
     assert _votes(voter) == (set(), frozenset(range(PARTITIONS)))
 
 
-def test_registers_and_values_are_repaired_together(dr: Command, voter: Path) -> None:
+def test_one_repair_fixes_both_paxos_state_and_ordinary_values(dr: Command, voter: Path) -> None:
     flip(partition_file(voter))
     log = voter / "exact" / "log-0000000000000001.dynr"
     log.write_bytes(log.read_bytes().replace(b"a vote 3", b"a Vote 3"))
@@ -300,7 +300,7 @@ def test_registers_and_values_are_repaired_together(dr: Command, voter: Path) ->
     assert dr("data", "verify", str(voter)).code == 0
 
 
-def test_missing_register_identity_is_reported_and_repair_is_refused(
+def test_missing_identity_file_of_the_paxos_folder_is_reported_and_repair_is_refused(
     dr: Command, voter: Path
 ) -> None:
     (voter / "exact" / "IDENTITY").unlink()
