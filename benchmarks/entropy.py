@@ -63,7 +63,7 @@ class Puts:
             hash_all(self.node.replica.forest, partition)
 
     def put(self, at: int, count: int) -> None:
-        """Put `count` keys, starting at index `at`, in one Mint message."""
+        """Put `count` keys, starting at index `at`, in one write request to the node."""
         keys, partitions = self.keys[at : at + count], self.partitions[at : at + count]
         n = len(keys)
         ids = [os.urandom(16) for _ in range(n)]
@@ -73,7 +73,7 @@ class Puts:
                 self.node.on_appended(effect.position)
 
     def took_us(self, puts: int, batch: int) -> float:
-        """Run `puts` puts in batches and one tick, and return the CPU microseconds per key."""
+        """Run `puts` puts in batches, then the node's timer. Return CPU microseconds per key."""
         began = time.process_time()
         for i in range(puts // batch):
             self.put(i * batch % (len(self.keys) - batch), batch)

@@ -1,4 +1,4 @@
-"""Compares exact keys with strict requests for ordinary keys, and with Redis.
+"""Compares linearizable (exact) keys with ordinary keys under strict quorums, and with Redis.
 
     python -m benchmarks.exact [the options of floor.py]
 
@@ -62,7 +62,7 @@ class StrictAgain(Strict):
 
 
 class Exact:
-    """The contestant that reads and writes exact keys, on the cluster of the strict contestant."""
+    """Benchmarks linearizable keys, on the same cluster as the strict-quorum measurements."""
 
     name = "exact key"
     in_flight = 1
@@ -103,7 +103,7 @@ class Exact:
 
 
 class ExactApart(Exact):
-    """The contestant in which 64 separately connected clients increment one exact counter."""
+    """Benchmarks 64 separately connected clients that increment one linearizable counter."""
 
     name = "exact key, 64 clients"
     verbs: Sequence[str] = ("add",)

@@ -1,4 +1,4 @@
-"""Measures whether expired exact keys are removed as quickly as they are written, and the cost.
+"""Measures whether the removal of expired linearizable keys keeps up with writes, and its cost.
 
     python -m benchmarks.expiry [--seconds 180] [--ttl 1 --ttl 30]
 
@@ -75,7 +75,7 @@ async def write(ttl_s: float | None, seconds: float) -> list[Sample]:
 
 
 def rates(samples: Sequence[Sample]) -> tuple[float, float]:
-    """Return the writes per second, and the nodes' CPU time in µs per write, of the last half."""
+    """Return (writes per second, node CPU µs per write) over the second half of `samples`."""
     first, last = samples[len(samples) // 2], samples[-1]
     count = last.written - first.written
     return count / (last.at_s - first.at_s), 1e6 * (last.cpu_s - first.cpu_s) / count

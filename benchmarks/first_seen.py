@@ -1,4 +1,4 @@
-"""Measures `exact.first_seen` beside a set in one Ray actor, and beside one exact key per key.
+"""Compares deduplication by `first_seen`, by a set in a Ray actor, and by put-if-absent per key.
 
     python -m benchmarks.first_seen [--seconds 2] [--rounds 5] [--preload 5000000]
 
@@ -32,7 +32,7 @@ FirstSeen = Callable[[list[str]], Awaitable[list[bool]]]
 
 
 class SetActor:
-    """The usual way to remove duplicates in Ray: one copy, in memory, and wrong after a retry."""
+    """The baseline for deduplication: a set in one Ray actor, unreplicated and unsafe to retry."""
 
     def __init__(self) -> None:
         self._seen: set[str] = set()
@@ -56,7 +56,7 @@ class Contestant:
         self._firsts += sum(flags)
 
     async def rate(self, batch: int, seconds: float) -> float:
-        """Return the keys per second that the callers get answered."""
+        """Run concurrent callers, and return how many keys per second they check for duplicates."""
         began, before = perf_counter(), self._sent
 
         async def call() -> None:

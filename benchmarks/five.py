@@ -35,7 +35,7 @@ def own_ray() -> Iterator[Path]:
 
 
 def _offline() -> AbstractContextManager[None]:
-    """Return this checkout's `offline()`. The dynamo_ray that is measured may not have one."""
+    """Return this checkout's context manager that keeps Ray offline. Older releases lack it."""
     path = Path(__file__).resolve().parents[1] / "dynamo_ray/actors/ray_cluster/offline_ray.py"
     spec = spec_from_file_location("offline_ray", path)
     assert spec is not None and spec.loader is not None

@@ -65,7 +65,7 @@ def timed_ms(call: Callable[[], Any], times: int = 1) -> float:
 
 
 def measure(saver: BaseCheckpointSaver) -> dict[str, float]:
-    """Run each workload once, and return its milliseconds by name."""
+    """Run each workload once, and return {workload name: milliseconds}."""
 
     def step_ms(config: dict[str, Any], durability: str, message_bytes: int = 0) -> float:
         graph = looping(saver, STEPS, message_bytes)
@@ -128,7 +128,7 @@ def sqlite(folder: Path) -> Iterator[BaseCheckpointSaver]:
 
 
 def report(rounds: dict[str, list[dict[str, float]]]) -> None:
-    """Print the median times, and the median and range of our time over each other's per round."""
+    """Print each checkpointer's median time, and the per-round ratios of dynamo_ray's to it."""
     print(f"| ms (× = time of {OURS} / time of the other) | {' | '.join(rounds)} |")
     print("|---" * (len(rounds) + 1) + "|")
     for workload in rounds[OURS][0]:

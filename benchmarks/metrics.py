@@ -47,7 +47,7 @@ class Checkout(Cluster):
 
 
 async def compare(than: Path, keys: int, rounds: int, most_s: float) -> Rounds:
-    """Measure this checkout against `than`, for `rounds` rounds or until `most_s` has passed."""
+    """Compare this checkout with the checkout `than`, for `rounds` rounds or `most_s` seconds."""
     space = workloads.Keyspace(keys=keys)
     clusters = {HERE: Checkout(ROOT), OTHER: Checkout(than), AGAIN: Checkout(than)}
     taken: dict[Case, dict[str, list[Taken]]] = {

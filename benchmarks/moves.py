@@ -1,4 +1,4 @@
-"""Measures the CPU time needed to move slots between nodes, without Ray.
+"""Measures the CPU time needed to move partition replicas between nodes, without Ray.
 
     python -m benchmarks.moves
     python -m benchmarks.moves --clients 4
@@ -45,7 +45,7 @@ QUIET_S = 2.0  # CPU seconds for which to measure the baseline latency
 
 
 class Took(NamedTuple):
-    """The elapsed time and CPU time of a rebalance, and the slots and bytes that it moved."""
+    """The elapsed time and CPU time of a rebalance, and the replicas and bytes that it moved."""
 
     seconds: float
     processor_s: float
@@ -115,11 +115,11 @@ class Served:
         await until(lambda: all(p.connected for one in self.nodes for p in one.peers.values()))
 
     def due(self) -> dict[int, bytes]:
-        """Return the moves that would balance the cluster, as {slot: receiving node}."""
+        """Return the moves that would balance the cluster, as {partition replica: target node}."""
         return dict(rebalance_moves(self.nodes[1].placement))  # n2 sees its own new weight first
 
     async def balance(self, moves: dict[int, bytes]) -> Took:
-        """Request the moves, wait until all members see them completed, and return the cost."""
+        """Transfer replicas, wait until all members see the new owners, and return the cost."""
         one = self.nodes[1]
         view = one.placement.with_transfer_requests(moves.items(), os.urandom(14))
         sent, began, processor = self._sent(), time.perf_counter(), time.process_time()

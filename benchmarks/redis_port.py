@@ -1,4 +1,4 @@
-"""Runs redis-benchmark against the Redis port, and against a Redis with two replicas.
+"""Runs redis-benchmark against dynamo_ray's Redis-compatible port and a replicated Redis.
 
     python -m benchmarks.redis_port [--rounds 5] [--seconds 1.5]
 
@@ -86,7 +86,7 @@ def load(server: Server) -> None:
 
 
 def rate(server: Server, case: Case, requests: int) -> float:
-    """Return the requests per second. redis-benchmark fails at the first error reply."""
+    """Run redis-benchmark, and return its requests per second. Any error reply fails the run."""
     options = {"-p": server.port, "-c": case.connections, "-P": case.pipeline, "-n": requests}
     options |= {"-r": KEYS, "-d": VALUE_BYTES}
     command = ["redis-benchmark", "--csv", *(str(x) for pair in options.items() for x in pair)]
@@ -99,7 +99,7 @@ def rate(server: Server, case: Case, requests: int) -> float:
 
 
 def compare(servers: dict[str, Server], case: Case, rounds: int, seconds: float) -> str:
-    """Measure one case, and return its row of the table."""
+    """Run one redis-benchmark workload on each server, and return a row of the results table."""
     warm_up = 200 * case.connections
     requests = {name: int(rate(one, case, warm_up) * seconds) for name, one in servers.items()}
     rates: dict[str, list[float]] = {name: [] for name in servers}

@@ -22,7 +22,7 @@ COMPILE_S = 60.0
 
 
 class Relay:
-    """The contestant that only relays single requests, one at a time."""
+    """A latency baseline that forwards one request at a time and stores nothing."""
 
     name = "C relay"
     in_flight = 1

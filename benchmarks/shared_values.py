@@ -1,4 +1,4 @@
-"""Measures adding to, removing from and reading a shared set, beside two other ways to keep a set.
+"""Compares adds, removals and reads of a CRDT set with two other ways to store a set.
 
     python -m benchmarks.shared_values [--sizes 10 1000 10000] [--rounds 5] [--json FILE]
 
@@ -30,7 +30,7 @@ READ_EVERY = 7  # changes; so reads meet few siblings as often as many
 
 T = TypeVar("T")
 Rounds = list[dict[str, float]]
-"""For each round, the mean seconds that each verb took."""
+"""For each round, the mean seconds that each set operation took."""
 
 
 class Contestant(Protocol):
@@ -93,7 +93,7 @@ class JsonList:
 
 
 class KeyPerItem:
-    """The recipe for larger sets in docs/using/shared.md."""
+    """A set stored as one key per item, as docs/using/shared.md recommends for large sets."""
 
     name = "key per item"
 
@@ -122,7 +122,7 @@ def item(number: int) -> str:
 async def one_round(
     contestant: Contestant, first: int, size: int, changes: int
 ) -> dict[str, float]:
-    """Add new items and remove the oldest in turn, and return the mean seconds of each verb.
+    """Alternately add an item and remove the oldest. Return the mean seconds per operation.
 
     The set must hold the `size` items from number `first`. Each read is checked.
     """

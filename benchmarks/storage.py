@@ -89,7 +89,7 @@ def opened(folder: Path) -> Store:
 
 
 def minted(replica: Replica, count: int, group: int, first: int = 0) -> Iterator[Persist]:
-    """Mint keys number `first` to `count` - 1 in batches of `group`; yield the Persist effects."""
+    """Write keys `first` to `count` - 1 in batches of `group`; yield each batch's log records."""
     for at in range(first, count, group):
         keys = [b"key-%012d" % n for n in range(at, min(count, at + group))]
         places = [partition_of(key, PARTITIONS) for key in keys]

@@ -69,7 +69,7 @@ class Trio(Apart):
 
 
 async def window(trio: Trio, space: workloads.Keyspace, arm: str, puts: int) -> Window:
-    """Time a series of puts in the mode `arm` (a key of ARMS), then rehash the Merkle trees."""
+    """Time puts with Merkle updates on or off, as `arm` says, then rehash the trees."""
     await trio.ask(ARMS[arm])
     call = workloads.call_of(trio, "put", space)
     await workloads.closed_loop(call, 1, WARM_UP, 60)
@@ -85,7 +85,7 @@ async def window(trio: Trio, space: workloads.Keyspace, arm: str, puts: int) -> 
 
 
 async def measure(keys: int, rounds: int, puts: int) -> list[dict[str, Window]]:
-    """Load a cluster, and return the measurements of each round, keyed by marking mode."""
+    """Load a cluster, and return each round's measurements with Merkle updates on and off."""
     trio, space, taken = Trio(), workloads.Keyspace(keys=keys), []
     await trio.start()
     try:

@@ -1,4 +1,4 @@
-"""Measures how soon `exact.wait` wakes up, and what idle waiters cost beside polling.
+"""Measures how soon a client waiting on a key sees a write, and its idle cost versus polling.
 
     python -m benchmarks.waiting [--waiters 10000] [--seconds 10] [--writes 500]
 
@@ -45,7 +45,7 @@ async def poll(exact: AsyncExactKeys, key: bytes, phase: float) -> None:
 
 
 async def delays(exact: AsyncExactKeys, writes: int) -> tuple[list[float], list[float]]:
-    """Return how long each put took, and how long after its start a waiter had its value."""
+    """Return the seconds from each put's start until (it returned, a waiting client saw it)."""
     puts, wakes, version = list[float](), list[float](), 0
 
     async def woken_at(after: int) -> tuple[int, float]:
@@ -66,7 +66,7 @@ async def delays(exact: AsyncExactKeys, writes: int) -> tuple[list[float], list[
 async def idle_cost(
     cluster: Apart, follow: Follow, count: int, seconds: float
 ) -> tuple[float, float]:
-    """Return the share of a core that both processes use, and their resident bytes."""
+    """Return (CPU cores, resident bytes) used by client and cluster with `count` idle waiters."""
     exact = cluster.client.exact
     tasks = [asyncio.create_task(follow(exact, b"key-%d" % i, i / count)) for i in range(count)]
     await asyncio.sleep(SETTLE_S * max(1, count / 30_000))

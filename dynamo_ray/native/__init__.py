@@ -168,7 +168,7 @@ class CompiledNode:
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's epoch, or None where a transfer is blocking writes."""
+        """Return each partition's ring epoch, or None where a transfer is blocking writes."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):

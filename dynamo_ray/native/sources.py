@@ -63,7 +63,7 @@ def formats_header() -> str:
 
 
 def _kinds(module: object, classes: str) -> dict[str, int]:
-    """Return the kinds of these message classes, under names such as CLIENT_PUT."""
+    """Return {C constant name: message type number} for the space-separated class names."""
     return {
         re.sub(r"\B(?=[A-Z])", "_", name).upper(): getattr(module, name).KIND
         for name in classes.split()
@@ -71,7 +71,7 @@ def _kinds(module: object, classes: str) -> dict[str, int]:
 
 
 def _offsets(layout: Struct, pattern: str, names: str) -> dict[str, int]:
-    """Return the offsets of a struct's fields. `names` lists all, with `_` for those to omit."""
+    """Return {C constant name: byte offset} for a struct's fields, except those named `_`."""
     fields = zip(names.split(), re.finditer(r"\d*[A-Za-z]", layout.format), strict=True)
     return {
         pattern.format(name): calcsize(layout.format[: field.start()])

@@ -28,7 +28,7 @@ Handler = Callable[["Connection", int, int, list[Any]], None]
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If it has a method `bind`, the inline server passes input to the fast path directly.
+    If the hook has a method `bind`, the event loop's C code can feed it input without Python.
     """
 
     in_order: bool
@@ -151,7 +151,7 @@ class Connection(LendableConnection):
         return call
 
     def mark_long_poll(self, call: int) -> None:
-        """Note that the other side may hold this call, so that it does not count as activity."""
+        """Mark a call as a long poll, so that the connection counts as idle while it is pending."""
         self._long_polls = {call, *filter(self._waiting.__contains__, self._long_polls)}
 
     def send(self, kind: int, fields: Sequence[Any]) -> Failure | None:

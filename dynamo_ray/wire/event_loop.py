@@ -47,20 +47,20 @@ class InlineLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
-        """Call `on_wait` whenever the loop is about to wait, and its result when the wait ends."""
+        """Call `on_wait` whenever the loop is about to wait, and the function it returns after."""
         self._waits.on_wait = on_wait
 
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Let other threads use the inline server, and return whether that worked.
+        """Allow other threads to run requests in C while the loop waits. Return False if refused.
 
         Only `on_wait` may call this.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
     def open_inline(self, connection: Connection, transport: asyncio.Transport) -> InlineConnection:
-        """Register a connection's socket with the selector, and return its inline connection."""
+        """Register a connection's socket with the selector, and return its C handle."""
         inline = self._wrap(
             self.inline_server, connection, None, getattr(transport, "cipher", None)
         )
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def local_inline(self, connection: object) -> InlineConnection:
-        """Wrap the `connection` of caller threads to their coordinator, which has no socket."""
+        """Return the C code's handle for a socketless connection to an in-process coordinator."""
         return self._wrap(self.inline_server, connection)
 
     def close_inline(self, inline: InlineConnection, fd: int) -> None:
@@ -121,7 +121,7 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Let caller threads serve their requests until an event arrives. Return the time left."""
+        """Wait for an event while other threads use the coordinator. Return the seconds left."""
         try:
             take_back = on_wait()
             if take_back is None:

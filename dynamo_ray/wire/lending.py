@@ -1,4 +1,4 @@
-"""Lends a connection's socket to C code, in the event loop's thread or in a caller's."""
+"""Lends a connection's socket to C code, which runs in the event loop or an application thread."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class LendableConnection(QueuedConnection):
 
     @property
     def allows_threads(self) -> bool:
-        """Whether other threads may borrow the socket. They must not run Python code for it."""
+        """Whether other threads may borrow the socket, which they cannot if TLS runs in Python."""
         return not isinstance(self._cipher, PythonCipher)
 
     def lend(self) -> BorrowedSocket | None:
@@ -63,7 +63,7 @@ class LendableConnection(QueuedConnection):
         )
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """Take the socket back from C code: record its calls and reads, and send what it left."""
+        """Take the socket back from C code: record its calls and reads, and send `unsent`."""
         self._calls.last = self._calls.sent = last_call
         if chunks:
             self.chunks += chunks
@@ -74,7 +74,7 @@ class LendableConnection(QueuedConnection):
                 self._pause_reading()
 
     def suspend(self, give_back: GiveBack) -> None:
-        """Stop reading, because the socket is lent to other threads. Any use calls `reclaim`."""
+        """Pause reading while other threads use the socket, until `reclaim` calls `give_back`."""
         self._give_back = give_back
         self._transport.pause_reading()
 

@@ -34,7 +34,7 @@ _ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
 
 
 class QueuedConnection(asyncio.Protocol):
-    """The part of a Connection that writes. It is a base class, because forwarding costs time."""
+    """The sending half of a Connection. It is a base class, because delegation would be slower."""
 
     def __init__(self, options: Options, max_frame_bytes: int, is_accepting: bool) -> None:
         self._accepting = is_accepting
@@ -107,7 +107,7 @@ class QueuedConnection(asyncio.Protocol):
             self._write(frames)
 
     def send_soon(self, frames: bytes, last: int) -> None:
-        """Queue calls as `send_now` sends them, so that they share a write with later ones."""
+        """Queue encoded calls for the next batched write. `last` is their highest call id."""
         self._calls.last = last
         self._queue(frames)
 

@@ -27,7 +27,7 @@ async def beside(
         await scenario(strict, other)
 
 
-def test_strict_and_exact_contestants_return_stored_values(tmp_path: Path) -> None:
+def test_strict_quorum_and_linearizable_benchmarks_read_what_they_wrote(tmp_path: Path) -> None:
     async def scenario(strict: exact.Strict, other: exact.Exact) -> None:
         again = exact.StrictAgain(strict)
         await again.start()
@@ -37,7 +37,7 @@ def test_strict_and_exact_contestants_return_stored_values(tmp_path: Path) -> No
     run_for_real(beside(tmp_path, scenario))
 
 
-def test_put_new_is_refused_for_existing_exact_key(tmp_path: Path) -> None:
+def test_put_if_absent_workload_fails_for_an_existing_key(tmp_path: Path) -> None:
     async def scenario(_: exact.Strict, other: exact.Exact) -> None:
         await other.put_new(b"1")
         await other.put(b"new-%012d" % 1, b"somebody")
@@ -47,7 +47,7 @@ def test_put_new_is_refused_for_existing_exact_key(tmp_path: Path) -> None:
     run_for_real(beside(tmp_path, scenario))
 
 
-def test_missing_addition_ends_benchmark_run(tmp_path: Path) -> None:
+def test_benchmark_fails_if_the_counter_lacks_an_increment(tmp_path: Path) -> None:
     async def scenario(_: exact.Strict, other: exact.Exact) -> None:
         add = workloads.call_of(other, "add", SPACE)
         await workloads.closed_loop(add, 64, 500, 60)

@@ -58,18 +58,18 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Scripted:
     return scripted
 
 
-def test_pause_counts_for_every_call_that_was_due_during_it(store: Scripted) -> None:
+def test_stall_adds_to_the_latency_of_every_call_scheduled_during_it(store: Scripted) -> None:
     run = run_schedule(store, [b"a", b"slow", b"b", b"c", b"d"], period_s=2)
     assert (run.gets_s, run.puts_s) == ([0, 5, 3, 1, 0], [0, 4, 2, 0, 0])
     assert (run.longest_pause_s, run.failed, run.lost) == (6, 0, 0)
 
 
-def test_only_an_acknowledged_put_can_be_lost(store: Scripted) -> None:
+def test_missing_value_counts_as_lost_only_if_its_put_was_acknowledged(store: Scripted) -> None:
     run = run_schedule(store, [b"a", b"forgotten", b"unwritable", b"unreadable"], period_s=2)
     assert (run.failed, run.lost, len(run.gets_s), len(run.puts_s)) == (2, 1, 4, 3)
 
 
-def test_run_ends_if_the_store_falls_far_behind(store: Scripted) -> None:
+def test_benchmark_aborts_if_the_store_falls_far_behind_the_schedule(store: Scripted) -> None:
     with pytest.raises(TimeoutError, match="behind the schedule"):
         run_schedule(store, [b"slow"] * 10, period_s=0.5)
 
@@ -89,7 +89,9 @@ def test_table_takes_percentiles_of_all_rounds_together() -> None:
 
 
 @pytest.mark.ray
-def test_round_runs_on_ray_with_a_node_that_stays_dead(ray_here: str, tmp_path: Path) -> None:
+def test_failover_benchmark_completes_on_ray_with_one_node_killed(
+    ray_here: str, tmp_path: Path
+) -> None:
     columns: dict[str, Column] = defaultdict(Column)
     measure_round("dynamo_ray", partial(dynamo_in, tmp_path), ["node"], 0.5, columns)
     [run] = columns["dynamo_ray, node killed"].runs
@@ -97,7 +99,7 @@ def test_round_runs_on_ray_with_a_node_that_stays_dead(ray_here: str, tmp_path: 
 
 
 @pytest.mark.slow
-def test_sentinels_replace_the_killed_master_and_no_server_is_left() -> None:
+def test_redis_sentinel_fails_over_and_the_benchmark_leaves_no_process() -> None:
     try:
         require_redis(hiredis=True)
     except Missing as missing:

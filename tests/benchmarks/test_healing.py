@@ -18,13 +18,13 @@ from tests.support.loopback import Loopback, run_for_real
 HEALED = Healed("n5", 1000, 1000, 0.3, 4.0, 5.0, 1000)
 
 
-def test_missing_and_different_values_count_as_lacking() -> None:
+def test_absent_and_outdated_keys_both_count_as_unrepaired() -> None:
     wanted = {b"a": b"1", b"b": b"2", b"c": b"3"}
     assert lacking({b"a": b"1", b"b": b"old"}, wanted) == 2
     assert lacking({**wanted, b"d": b"4"}, wanted) == 0
 
 
-def test_round_with_too_few_missing_keys_is_refused() -> None:
+def test_measurement_is_rejected_if_the_node_missed_too_few_writes() -> None:
     HEALED.check()
     with pytest.raises(SystemExit, match="nothing was measured"):
         replace(HEALED, lacked=12, brought=1000).check()

@@ -18,7 +18,7 @@ def a_window(p50_ms: float, p99_ms: float, failed: int = 0, elapsed_s: float = 1
     return Window(Round(tuple(latencies), elapsed_s), failed)
 
 
-def test_latencies_during_a_join_are_compared_within_their_round() -> None:
+def test_latency_during_a_join_is_compared_with_the_same_rounds_baseline() -> None:
     """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     starting = a_window(1.1, 18, elapsed_s=2.0)
     rounds = [
@@ -53,13 +53,13 @@ def test_failures_outside_a_membership_change_are_reported() -> None:
     assert lines[-1] == "failed: 5 of 2,000 of the quiet windows"
 
 
-def test_join_that_moved_too_few_keys_is_refused() -> None:
+def test_measurement_is_rejected_if_the_join_moved_too_few_keys() -> None:
     joining.check_share(49_000, 100_000)
     with pytest.raises(SystemExit, match="its share is 50,000"):
         joining.check_share(500, 100_000)
 
 
-def test_window_counts_failed_operations() -> None:
+def test_measurement_period_counts_failed_operations() -> None:
     class Failing:
         async def put(self, key: str, value: bytes) -> None:
             await asyncio.sleep(0)

@@ -28,7 +28,7 @@ def call_10_000_times() -> None:
         abs(0)
 
 
-def test_work_delays_its_own_process_and_no_other() -> None:
+def test_cpu_work_delays_only_the_simulated_process_that_does_it() -> None:
     with new_model() as model:
         model.meter, ended = Priced(PRICES), {}
         for turns in (2, 1, 0):
@@ -40,7 +40,7 @@ def test_work_delays_its_own_process_and_no_other() -> None:
     assert ended == pytest.approx({2: 0.010, 1: 0.005, 0: 0.002}, rel=0.02)
 
 
-def test_exception_in_a_process_ends_the_run() -> None:
+def test_exception_in_a_simulated_process_aborts_the_simulation() -> None:
     with new_model() as model, pytest.raises(ModelError, match="ZeroDivisionError"):
         model.spawn(CLIENT, "host", "zone").call_soon(divmod, 1, 0)
         model.wait(0.1)
@@ -58,7 +58,7 @@ def test_fit_recovers_the_cpu_costs_from_measured_times() -> None:
     assert least_squares(groups) == pytest.approx((3, 0.01))
 
 
-def test_command_draws_the_curve_and_ends_with_the_smallest_gain(
+def test_command_plots_the_scaling_curve_and_prints_the_smallest_speedup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     prices, svg = tmp_path / "prices.json", tmp_path / "curve.svg"
@@ -79,7 +79,7 @@ def test_nodes_coordinators_and_clients_are_all_charged_cpu_time() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(SECTIONS.keys() - {"control", "curve"}))
-def test_section_prints_its_table(
+def test_each_part_of_the_benchmark_prints_a_results_table(
     name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(light_load, "CLIENTS", 2)

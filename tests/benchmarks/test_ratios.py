@@ -16,7 +16,7 @@ from dynamo_ray.core.settings import Limits, Settings
 from tests.support.loopback import Loopback, run
 
 
-def test_every_call_runs_and_failures_are_counted(tmp_path, monkeypatch):
+def test_every_benchmarked_operation_runs_and_failures_are_counted(tmp_path, monkeypatch):
     names = {case.call for rows in SECTIONS.values() for case in cases_of(rows)}
     assert names == CALLS.keys()
     for name, call in CALLS.items():
@@ -39,7 +39,7 @@ def test_every_call_runs_and_failures_are_counted(tmp_path, monkeypatch):
     assert failed == {"put of 1 MB": {"ValueTooLargeError": 2}}
 
 
-def test_ratios_are_taken_within_each_round():
+def test_ratios_compare_measurements_of_the_same_benchmark_round():
     def turns(*ms, errors=()):
         return [Turn(one / 1000, one / 500, 10, dict(errors)) for one in ms]
 
@@ -55,6 +55,6 @@ def test_ratios_are_taken_within_each_round():
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_a_section_runs_on_ray_with_a_node_that_stays_dead(capsys):
+def test_ratio_benchmark_completes_on_ray_with_one_node_killed(capsys):
     main(["dead", "--only", "put, blocking", "--rounds", "1", "--seconds", "0"])
     assert "| put, strict, 1 of 5 dead | blocking |" in capsys.readouterr().out

@@ -43,7 +43,7 @@ class TestPercentile:
         assert report.percentile([1.0] * calls, thousandths) is None
 
     @given(st.lists(st.floats(0, 10), min_size=2), st.sampled_from([500, 990, 999]))
-    def test_percentile_has_required_share_at_or_below_it(
+    def test_at_least_p_percent_of_samples_are_at_or_below_percentile_p(
         self, latencies: list[float], thousandths: int
     ) -> None:
         found = report.percentile(latencies, thousandths)
@@ -55,7 +55,7 @@ class TestPercentile:
 
 
 class TestFigure:
-    def test_figure_is_median_over_rounds(self) -> None:
+    def test_reported_value_is_the_median_over_rounds(self) -> None:
         rounds = [flat(ms, 10) for ms in (1.0, 9.0, 2.0)]
         assert report.figure(rounds, rounds, "p50_ms") == (2.0, 1.0, False)
 
@@ -70,7 +70,7 @@ class TestFigure:
         assert (found.value, found.pooled) == (4.0, True)
         assert found.ratio == pytest.approx(2.0)
 
-    def test_figure_is_empty_if_all_rounds_have_too_few_calls(self) -> None:
+    def test_no_percentile_is_reported_if_all_rounds_have_too_few_calls(self) -> None:
         found = report.figure([flat(4.0, 60)] * 2, [flat(2.0, 2000)] * 2, "p999_ms")
         assert found == (None, None, True)
 
@@ -84,14 +84,14 @@ class TestFigure:
 
 
 class TestSpread:
-    def test_spread_shows_median_middle_half_and_range(self) -> None:
+    def test_summary_shows_median_interquartile_range_and_full_range(self) -> None:
         shown = report.spread([1.0, 1.4, 1.1, 1.3, 1.2])
         assert shown == "1.20 (half of the rounds 1.10 … 1.30, all 1.00 … 1.40)"
 
-    def test_spread_of_one_round_repeats_its_value(self) -> None:
+    def test_summary_of_one_round_shows_its_value_as_median_and_range(self) -> None:
         assert report.spread([39.24], 1) == "39.2 (half of the rounds 39.2 … 39.2, all 39.2 … 39.2)"
 
-    def test_spread_of_no_rounds_is_dash(self) -> None:
+    def test_summary_without_measurements_is_shown_as_a_dash(self) -> None:
         assert report.spread([]) == "–"
 
 
@@ -102,7 +102,7 @@ class TestPage:
         ("get", "floor"): [flat(1.0, 200)] * 3,
     }
 
-    def test_lines_are_ordered_and_have_ratios_to_baseline(self) -> None:
+    def test_result_rows_are_sorted_and_have_ratios_to_the_baseline(self) -> None:
         lines = report.summarise(self.results, "floor")
         lines = report.ordered(lines, ["put", "get"], ["floor", "b"])
         named = [(line["workload"], line["contestant"]) for line in lines]
@@ -115,7 +115,7 @@ class TestPage:
         assert line["figures"]["p50_ms"] == {"value": 2.0, "ratio": None, "pooled": False}
         assert report.table([line], "floor").row_count == 2
 
-    def test_table_has_row_for_every_line(self) -> None:
+    def test_printed_table_has_a_row_for_every_result(self) -> None:
         assert report.table(report.summarise(self.results, "floor"), "floor").row_count == 3 + len(
             {"put", "get"}
         )
@@ -229,7 +229,7 @@ class TestRounds:
         asyncio.run(workloads.closed_loop(collect, 1, 2000, 60))
         assert list(one.map) == self.space.values
 
-    def test_contestants_take_turns_and_each_round_begins_with_another(self) -> None:
+    def test_order_of_the_benchmarked_stores_rotates_each_round(self) -> None:
         turns: list[str] = []
         twins = [Twin(name) for name in "abc"]
         for twin in twins:
@@ -239,7 +239,7 @@ class TestRounds:
         assert "".join(turns) == "abc" + "bca" + "cab"
         assert {len(rounds) for rounds in taken.values()} == {3}
 
-    def test_contestant_without_operation_is_skipped(self) -> None:
+    def test_store_is_skipped_for_a_workload_that_it_does_not_support(self) -> None:
         twin, other = Twin("a"), Twin("b")
         other.verbs = ("put_many",)
         get = workloads.Workload("get", 1, calls=1, warm_up=0)
@@ -248,7 +248,7 @@ class TestRounds:
         )
         assert [contestant for _, contestant in taken] == ["a"]
 
-    def test_contestant_that_loses_data_is_refused(self) -> None:
+    def test_benchmark_fails_for_a_store_that_loses_data(self) -> None:
         asyncio.run(workloads.load_and_check(Twin("honest"), self.space))
         with pytest.raises(AssertionError, match="forgetful returned a value that differs"):
             asyncio.run(workloads.load_and_check(Forgetful("forgetful"), self.space))

@@ -9,7 +9,7 @@ from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Loopback, run
 
 
-def test_all_contestants_run_and_a_removal_that_does_nothing_is_detected(tmp_path, monkeypatch):
+def test_benchmark_runs_all_set_implementations_and_detects_a_broken_remove(tmp_path, monkeypatch):
     async def keep(self, item):
         pass
 
@@ -26,7 +26,7 @@ def test_all_contestants_run_and_a_removal_that_does_nothing_is_detected(tmp_pat
     run(scenario())
 
 
-def test_ratios_are_taken_within_each_round():
+def test_ratios_compare_measurements_of_the_same_benchmark_round():
     def rounds(*ms):
         return [dict.fromkeys(VERBS, one / 1000) for one in ms]
 

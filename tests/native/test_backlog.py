@@ -84,7 +84,9 @@ def overload(monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("keys", [1, 4])
-def test_requests_beyond_the_limit_wait_and_are_served_without_python(overload, monkeypatch, keys):
+def test_requests_beyond_the_concurrency_limit_are_queued_and_served_in_c(
+    overload, monkeypatch, keys
+):
     with counting(monkeypatch, Coordinator, "_count_begun") as in_python:
         with overload.paused_nodes():
             overload.send(overload.gets(10, keys))
@@ -98,7 +100,7 @@ def test_requests_beyond_the_limit_wait_and_are_served_without_python(overload, 
 @pytest.mark.parametrize(
     ("clients", "most"), [(1, SMALL_KEYS - LIMIT), (6, BACKLOG_FACTOR * LIMIT)], ids=["one", "all"]
 )
-def test_backlog_is_bounded_and_the_rest_is_refused(overload, clients, most):
+def test_requests_are_refused_once_the_backlog_is_full(overload, clients, most):
     with overload.paused_nodes():
         overload.send(overload.gets(200), clients)
         assert overload.compiled.waiting == most
@@ -107,7 +109,7 @@ def test_backlog_is_bounded_and_the_rest_is_refused(overload, clients, most):
 
 
 @pytest.mark.extended
-def test_idle_client_does_not_wait_behind_batches(overload, monkeypatch):
+def test_single_get_of_an_idle_client_overtakes_queued_batches(overload, monkeypatch):
     monkeypatch.setattr(ConcurrencyLimit, "inline_keys", 256)
     idle = overload.clients.pop()
     with overload.paused_nodes():
@@ -151,7 +153,7 @@ def test_backlog_is_served_after_a_client_and_a_node_are_lost(overload):
 
 
 @pytest.mark.extended
-def test_coordinator_that_leaves_answers_its_backlog(overload):
+def test_stopping_coordinator_answers_queued_requests_with_not_ready(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
         leaving = overload.model.start(overload.core, overload.server.leave(1.0))
@@ -172,7 +174,7 @@ def test_slow_path_request_leaves_later_requests_on_the_fast_path(overload, monk
 
 
 @pytest.mark.extended
-def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monkeypatch):
+def test_only_puts_whose_first_replica_is_slow_fall_back_to_python(overload, monkeypatch):
     ring, keys = overload.server.ring, overload.cluster.keys
     slow, core = ring.members[0].node, overload.clients[0]
 

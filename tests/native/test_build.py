@@ -22,7 +22,7 @@ compiled = pytest.mark.skipif(module() is None, reason="the C library is not bui
 
 
 @pytest.mark.skipif(BUILD not in ("strict", "sanitize"), reason=f"needs {ENVIRONMENT}=strict")
-def test_no_test_of_the_c_code_has_a_reason_to_skip_itself() -> None:
+def test_ci_build_meets_all_prerequisites_of_the_c_tests() -> None:
     """Check every condition on which such a test is skipped, so that CI fails instead."""
     assert module() is not None, why_unused()
     assert has_poller()
@@ -65,7 +65,9 @@ def test_type_stub_declares_exactly_the_names_of_the_module() -> None:
         (read_replies, "HEAD", struct.Struct(">BIQH"), "READ_REPLY_TTL_AT 5"),
     ],
 )
-def test_changed_python_definition_makes_the_library_stale(monkeypatch, owner, name, value, line):
+def test_library_is_not_loaded_after_a_format_changed_in_python(
+    monkeypatch, owner, name, value, line
+):
     monkeypatch.setattr(owner, name, value)
     assert f"#define {line}\n" in formats_header()
     library, why = found.__wrapped__()

@@ -382,7 +382,7 @@ def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock
 
 
 @compiled
-def test_fast_path_hands_over_a_late_mint_but_not_a_slow_get(
+def test_overdue_put_falls_back_to_python_but_a_slow_get_stays_in_c(
     clock: Clock,
 ) -> None:
     """Handing every slow request to the slow path would make a busy coordinator busier."""
@@ -450,7 +450,7 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
 
 
 @compiled
-def test_overwritten_value_does_not_return_if_its_minter_was_slow(clock: Clock) -> None:
+def test_overwritten_value_does_not_reappear_if_its_first_replica_was_slow(clock: Clock) -> None:
     """When the fast path hands over a put, the slow path must know of the mint already sent."""
 
     async def scenario() -> None:
@@ -679,7 +679,7 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
 
 
 @compiled
-def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock) -> None:
+def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: Clock) -> None:
     """Each allocation during a put, from request to answer, is made to fail in turn."""
     memory = pytest.importorskip("_testcapi")
 
@@ -767,7 +767,7 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
 
 
 @compiled
-def test_retried_put_is_minted_with_the_retry_flag(clock: Clock) -> None:
+def test_retried_put_reaches_the_node_with_its_retry_flag(clock: Clock) -> None:
     """The C code handles only first attempts, so a retry must keep its flag on the slow path."""
 
     async def scenario() -> None:

@@ -104,7 +104,7 @@ class Owner:
         return fast if is_taken else None, slow[0] if slow else None
 
 
-def test_node_answers_exact_reads_alike_in_c_and_python() -> None:
+def test_node_answers_linearizable_reads_alike_in_c_and_python() -> None:
     seen: Counter[str] = Counter()
     for seed in range(20):
         owner = Owner(random.Random(seed))
@@ -116,7 +116,7 @@ def test_node_answers_exact_reads_alike_in_c_and_python() -> None:
     assert seen["fast"] > 1000 and seen["slow"] > 100 and seen["waits"] > 100, seen
 
 
-def test_owner_refuses_a_read_with_another_epoch() -> None:
+def test_replica_refuses_a_read_with_a_different_ring_epoch() -> None:
     node = Owner(random.Random(0)).node
     effects = node.on_request("coordinator", FetchExact([b"k"], [0]), 0, NOW_MS, WALL_MS, bytes(8))
     assert effects == [SendReply("coordinator", OTHER_EPOCH)]
@@ -201,7 +201,10 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
 
 @pytest.mark.extended
 @pytest.mark.parametrize("faults", [0, 0.03, 0.2])
-def test_coordinator_answers_exact_reads_alike_in_c_and_python(clock: Clock, faults: float) -> None:  # noqa: F811
+def test_coordinator_answers_linearizable_reads_alike_in_c_and_python(
+    clock: Clock,  # noqa: F811
+    faults: float,
+) -> None:
     async def scenario() -> None:
         begun = proposed = 0
         for seed in range(10):
@@ -218,7 +221,7 @@ def test_coordinator_answers_exact_reads_alike_in_c_and_python(clock: Clock, fau
 # ---- a whole cluster
 
 
-def test_quorum_reads_stop_while_a_node_has_an_older_feature_level(tmp_path: Path) -> None:
+def test_quorum_reads_are_disabled_while_a_node_runs_an_older_release(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             client, server = await cluster.connect(), cluster.coordinators["c1"]

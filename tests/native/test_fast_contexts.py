@@ -149,7 +149,7 @@ def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: 
     assert on_both_paths(clock, scenario).begun == 2
 
 
-def test_absolute_expiry_is_refused_until_all_members_know_it(clock: Clock) -> None:
+def test_put_with_absolute_expiry_is_refused_until_all_members_support_it(clock: Clock) -> None:
     def scenario(cluster: Cluster) -> None:
         for is_known in (True, False, True):
             cluster.server._features.all_support = lambda level, is_known=is_known: is_known
@@ -162,7 +162,9 @@ def test_absolute_expiry_is_refused_until_all_members_know_it(clock: Clock) -> N
 
 @pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
 @pytest.mark.parametrize("down", OWNERS, ids=["first", "second", "third"])
-def test_put_goes_to_a_stand_in_on_the_fast_path(clock: Clock, down: bytes, strict: bool) -> None:
+def test_fast_path_writes_to_a_fallback_replica_if_an_owner_is_down(
+    clock: Clock, down: bytes, strict: bool
+) -> None:
     minter, other = (owner for owner in OWNERS if owner != down)
 
     def scenario(cluster: Cluster) -> None:
@@ -248,7 +250,7 @@ def test_owner_with_incomplete_data_does_not_count_towards_the_read_quorum(
 
 
 @pytest.mark.extended
-def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) -> None:
+def test_diverged_replicas_are_merged_and_repaired_alike_in_c_and_python(clock: Clock) -> None:
     keys = [b"key %d" % number for number in range(3)]
 
     def scenario(cluster: Cluster) -> None:

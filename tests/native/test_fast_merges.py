@@ -226,7 +226,7 @@ def test_limit_on_hints_holds_within_one_batch_of_the_fast_path() -> None:
 
 
 @pytest.mark.parametrize("fault", ["failed append", "invalid last row"])
-def test_hints_of_the_fast_path_are_rolled_back(fault: str) -> None:
+def test_hints_added_in_c_are_rolled_back_if_their_batch_fails(fault: str) -> None:
     """Roll back a batch in which only one key already had a hint, for another owner."""
     node, earlier = Served(NODES[1], with_fast_path=True), Served(NODES[1])
     ask_both((earlier, node), hinted_copies(1, NODES[2]))
@@ -265,7 +265,7 @@ def test_fast_path_takes_only_canonical_states_and_contexts() -> None:
     assert min(outcomes.values()) > 2000, outcomes
 
 
-def test_key_stays_on_fast_path_when_owners_take_turns_to_mint() -> None:
+def test_key_stays_on_fast_path_when_different_replicas_assign_its_versions() -> None:
     nodes = [Served(node, with_fast_path=True) for node in NODES]
     for turn, minter in enumerate(nodes * 2):
         minter.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"%d" % turn)))
@@ -278,7 +278,7 @@ def test_key_stays_on_fast_path_when_owners_take_turns_to_mint() -> None:
     assert [node.taken for node in nodes] == [6] * 3
 
 
-def test_excess_duplicate_put_markers_are_dropped_as_on_the_slow_path() -> None:
+def test_c_and_python_prune_duplicate_put_markers_from_a_clock_alike() -> None:
     marks = {MARK + bytes([number]) * 16 + bytes(6): 5 for number in range(MAX_IDLE_MARKS + 1)}
     plain, fast = Served(), Served(with_fast_path=True)
     for node in (plain, fast):

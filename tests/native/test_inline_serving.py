@@ -164,7 +164,7 @@ def test_c_code_writes_the_same_log_as_python(tmp_path, monkeypatch):
     run(scenario())
 
 
-def test_put_that_the_log_takes_only_partly_is_refused_and_leaves_no_trace(tmp_path):
+def test_put_is_refused_and_rolled_back_after_a_partial_log_write(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)
@@ -198,7 +198,7 @@ def file_size_limit(size):
         signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_c_code_shows_no_change_before_it_is_durable(tmp_path, monkeypatch):
+def test_replies_from_c_reveal_no_write_before_it_is_durable(tmp_path, monkeypatch):
     """At durability `synced`, a mint and a read of its key both wait for the fsync."""
 
     async def scenario():
@@ -240,7 +240,7 @@ def test_c_code_returns_to_python_when_the_node_reaches_a_limit(tmp_path, monkey
     run(scenario())
 
 
-def test_replies_that_the_socket_does_not_take_arrive_whole_and_in_order(tmp_path):
+def test_replies_arrive_whole_and_in_order_despite_a_full_socket_buffer(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)
@@ -294,7 +294,7 @@ def test_error_while_serving_in_c_closes_only_its_connection(tmp_path, monkeypat
     run(scenario())
 
 
-def test_timers_run_while_requests_never_stop(tmp_path):
+def test_timers_fire_under_a_continuous_stream_of_requests(tmp_path):
     """A process sends fetches without pause, and none of them needs Python."""
 
     async def scenario():
@@ -418,7 +418,7 @@ def test_writes_served_in_c_reach_the_merkle_trees(tmp_path):
     run(scenario())
 
 
-def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
+def test_only_large_requests_update_the_adaptive_concurrency_limit(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=SINGLE) as cluster:
             client, limit = await cluster.connect(), cluster.coordinators["c1"].coordinator._limit
@@ -431,7 +431,7 @@ def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("size", [1000, 5000])
-def test_callers_that_are_never_all_idle_stay_on_the_fast_path(tmp_path, size):
+def test_continuously_overlapping_requests_stay_on_the_fast_path(tmp_path, size):
     """Their gets are batched, so replies are large although no single value is."""
 
     async def scenario():

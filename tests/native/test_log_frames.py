@@ -56,7 +56,7 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
 
 
 @compiled
-def test_log_takes_the_fast_paths_columns_that_python_must_encode(tmp_path: Path) -> None:
+def test_batch_too_large_for_the_c_encoder_is_logged_by_python(tmp_path: Path) -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     mint = mint_of(keys, partitions, bytes(PACKED_BYTES_MAX // 2))

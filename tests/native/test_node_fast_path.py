@@ -223,7 +223,7 @@ def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
 
 
 @compiled
-def test_fast_path_leaves_only_moving_partitions_to_the_state_machine() -> None:
+def test_only_partitions_in_transfer_fall_back_to_python() -> None:
     """A moving partition refuses writes, but other partitions must stay on the fast path."""
     node, (keys, (partition, other)) = (
         Served(with_fast_path=True),
@@ -349,7 +349,7 @@ def mint_of(keys: list[bytes], partitions: list[int], value: bytes) -> Mint:
 
 
 @compiled
-def test_fast_path_takes_no_request_once_its_answers_are_too_long() -> None:
+def test_fast_path_declines_requests_once_its_reply_buffer_is_full() -> None:
     """Replies are limited to the batch size, or one chunk of requests could produce gigabytes."""
     node, most = Served(with_fast_path=True), SETTINGS.limits.batch_bytes
     keys, partitions = of_one_route(5)
@@ -364,7 +364,7 @@ def test_fast_path_takes_no_request_once_its_answers_are_too_long() -> None:
 
 
 @compiled
-def test_fetch_reports_doubted_or_unowned_partition_as_incomplete() -> None:
+def test_read_reply_is_flagged_if_the_partition_is_unowned_or_may_lack_data() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     for doubted in (
         frozenset[int](),
@@ -405,7 +405,7 @@ def test_fast_path_skips_puts_to_keys_that_need_a_new_writer_id() -> None:
 
 
 @compiled
-def test_fast_path_skips_requests_whose_epoch_does_not_fit_all_keys() -> None:
+def test_fast_path_declines_a_request_with_the_wrong_ring_epoch_for_any_key() -> None:
     node, other = Served(with_fast_path=True), 1
     while RING.epoch_of(other) == RING.epoch_of(0):
         other += 1
@@ -437,7 +437,7 @@ def test_fast_path_request_does_not_overtake_a_slow_path_message() -> None:
 
 
 @compiled
-def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
+def test_reply_is_delayed_until_the_values_in_it_are_logged() -> None:
     """A read of another key does not wait. If the append fails, all waiting calls are refused."""
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
     mint = mint_of(keys[:1], partitions[:1], b"value")
@@ -452,7 +452,7 @@ def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
 
 
 @compiled
-def test_maps_match_the_log_if_an_allocation_fails() -> None:
+def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:
     """Each allocation fails in turn. Unfinished requests are undone and get no partial answer."""
     memory = pytest.importorskip("_testcapi")
     every, where = of_one_route(15)
@@ -500,7 +500,7 @@ def test_maps_match_the_log_if_an_allocation_fails() -> None:
 
 
 @compiled
-def test_fast_path_column_behaves_like_a_list() -> None:
+def test_lazy_column_of_changes_behaves_like_a_list() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(3)
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"value"))[HEADER_BYTES:])
@@ -564,7 +564,7 @@ def test_fast_path_skips_merges_of_only_empty_states() -> None:
 
 
 @compiled
-def test_fast_path_skips_partitions_whose_map_is_a_dict() -> None:
+def test_fast_path_declines_partitions_stored_in_a_python_dict() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     for of, is_taken in ((new_map(), True), ({}, False)):
         node.maps[partitions[0]] = of

@@ -21,7 +21,7 @@ def test_only_the_earliest_deadline_needs_a_new_timer() -> None:
     assert calls.next_deadline() == 4.0
 
 
-def test_calls_expire_in_time_and_once() -> None:
+def test_each_call_expires_exactly_once_at_its_deadline() -> None:
     calls = PendingCalls(-1)
     for at in (3.0, 1.0, 2.0):
         add(calls, at)
@@ -36,7 +36,7 @@ def test_a_call_that_was_answered_does_not_expire() -> None:
     assert calls.expired(2.0) == []
 
 
-def test_sent_calls_end_as_lost_and_others_as_unsent() -> None:
+def test_on_close_sent_calls_fail_as_lost_and_queued_calls_as_unsent() -> None:
     calls = PendingCalls(0)
     add(calls)
     calls.sent = calls.last

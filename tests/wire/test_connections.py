@@ -79,7 +79,7 @@ def test_messages_of_one_loop_iteration_are_sent_in_one_write(
         assert net.ends.all() == [[n] for n in range(50)]
 
 
-def test_received_chunk_flushes_all_connections_that_it_wrote_to(
+def test_messages_sent_by_handlers_are_flushed_right_after_the_socket_read(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     """A coordinator forwards a client's requests to three nodes at once, in one write per node."""
@@ -224,7 +224,9 @@ def test_unsent_bytes_are_bounded(on_one_loop: Any, new_pair: Any) -> None:
         assert pair.near.round_trip_s is not None
 
 
-def test_byte_limit_holds_before_the_first_write(on_one_loop: Any, new_pair: Any) -> None:
+def test_send_queue_limit_applies_even_before_the_first_socket_write(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair(max_out_bytes=10_000)
@@ -235,7 +237,9 @@ def test_byte_limit_holds_before_the_first_write(on_one_loop: Any, new_pair: Any
         pair.carry()
 
 
-def test_single_frame_over_the_byte_limit_may_be_sent(on_one_loop: Any, new_pair: Any) -> None:
+def test_empty_send_queue_accepts_one_frame_above_its_size_limit(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     """A merged state of any size must be sendable, even if the send-buffer limit is low."""
 
     @on_one_loop
@@ -275,7 +279,9 @@ def test_messages_are_held_while_the_transport_is_paused(on_one_loop: Any, new_p
         pair.carry()
 
 
-def test_pause_between_call_and_flush_holds_the_message(on_one_loop: Any, new_pair: Any) -> None:
+def test_message_stays_queued_if_writing_is_paused_before_the_flush(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair()
@@ -338,7 +344,9 @@ def test_immediate_reply_does_not_overtake_queued_replies(on_one_loop: Any, new_
         assert pair.far_wire.reading and pair.far_wire.writes[2] == large + large
 
 
-def test_only_the_accepting_side_stops_reading(on_one_loop: Any, new_pair: Any) -> None:
+def test_only_the_server_side_stops_reading_under_backpressure(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     """If both sides stopped reading when their send buffers were full, they could deadlock."""
 
     @on_one_loop
@@ -413,7 +421,9 @@ def test_error_in_a_callback_is_reported_and_other_calls_continue(
         net.faults.clear()
 
 
-def test_a_callback_may_call_and_close(on_one_loop: Any, new_pair: Any) -> None:
+def test_callback_may_send_a_request_and_close_the_connection(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair()
@@ -491,7 +501,7 @@ def test_late_pong_makes_request_expiries_earlier_not_later(
 
 
 @pytest.mark.parametrize("body", [[], [b"no number"], [True], [None]])
-def test_ping_without_a_clock_reading_changes_no_estimate(
+def test_ping_without_a_timestamp_keeps_the_remote_clock_estimate(
     on_one_loop: Any, new_pair: Any, body: list[Any]
 ) -> None:
     @on_one_loop

@@ -39,7 +39,7 @@ def test_scheduled_work_runs_before_the_flush(on_one_loop: Any, new_pair: Any) -
         assert net.ends.all() == [[3]] * 3
 
 
-def test_work_scheduled_outside_a_chunk_runs_in_next_iteration(
+def test_work_scheduled_outside_a_socket_read_runs_in_the_next_iteration(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     @on_one_loop

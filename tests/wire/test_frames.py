@@ -76,7 +76,7 @@ def test_any_split_of_the_stream_gives_the_same_messages(
     assert reader.rest() == b""
 
 
-def test_frames_are_read_byte_by_byte() -> None:
+def test_frames_are_decoded_if_they_arrive_byte_by_byte() -> None:
     sent = [[n, 1, b"x" * n] for n in range(40)]
     reader = FrameReader()
     assert [m for byte in b"".join(map(pack, sent)) for m in reader.feed(bytes([byte]))] == sent
@@ -95,7 +95,7 @@ def test_garbage_is_refused_and_never_crashes(garbage: bytes, cuts: list[int]) -
 
 
 @given(st.binary(max_size=200))
-def test_garbage_payload_with_valid_header_gives_no_invalid_message(payload: bytes) -> None:
+def test_random_payload_is_refused_or_decodes_to_a_well_formed_message(payload: bytes) -> None:
     received: list[list[object]] = []
     with contextlib.suppress(FrameError):
         received = FrameReader(4096, 16).feed(framed(payload))

@@ -107,7 +107,7 @@ def test_wrong_secret_is_refused_as_wrong_token() -> None:
     assert "token" in str(one.outcome)
 
 
-def test_key_id_without_its_key_is_refused() -> None:
+def test_client_that_knows_the_key_id_but_not_the_key_is_refused() -> None:
     """The key id is sent in plaintext, so knowing it must not be enough to authenticate."""
     one, other = near(peer_credentials(OTHER)), far()
     one.hello[5] = key_id(peer_credentials(SECRET).key)
@@ -318,7 +318,7 @@ def test_handshake_raises_no_exception_for_garbage_messages(bodies: list[list[An
         assert machine.outcome is None or code(machine) is not RefusalCode.BUSY
 
 
-def test_lists_too_deep_to_pack_again_are_refused() -> None:
+def test_handshake_message_with_deeply_nested_lists_is_refused() -> None:
     deep: list[Any] = []
     for _ in range(900):
         deep = [deep]

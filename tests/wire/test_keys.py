@@ -86,7 +86,7 @@ def test_secret_of_wrong_length_is_refused(length: int) -> None:
         client_token(b"x" * length)
 
 
-def test_both_keys_of_every_secret_are_accepted() -> None:
+def test_peer_and_client_keys_of_every_secret_are_accepted() -> None:
     valid_keys = keys_by_id([b"a" * 32, b"b" * 32])
     assert sorted(role for role, _ in valid_keys.values()) == [CLIENT, CLIENT, PEER, PEER]
     assert valid_keys[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))

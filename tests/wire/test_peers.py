@@ -51,7 +51,7 @@ def test_backoff_differs_between_peers() -> None:
     assert len(firsts) == 100
 
 
-def test_the_first_call_of_a_lazy_peer_fails_at_once_and_connects(on_net: Any) -> None:
+def test_call_on_an_unstarted_peer_fails_at_once_and_starts_connecting(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -213,7 +213,7 @@ def test_paused_program_does_not_drop_its_connections(on_net: Any) -> None:
         assert log == ["up"]
 
 
-def test_single_missed_pings_do_not_add_up(on_net: Any) -> None:
+def test_nonconsecutive_missed_pings_do_not_close_the_connection(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         log: list[Any] = []
@@ -254,7 +254,7 @@ def test_connection_with_traffic_is_not_dropped_as_unresponsive(on_net: Any) -> 
         assert log == ["up", "down: no response for 3 ping intervals"]
 
 
-def test_liveness_check_distinguishes_a_paused_server(on_net: Any) -> None:
+def test_liveness_check_fails_while_the_server_does_not_read(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -537,7 +537,7 @@ def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> No
         assert pinged == 2 * [*[False] * MAX_SKIPPED_PINGS, True]
 
 
-def test_incoming_ping_does_not_count_while_a_call_is_unanswered(on_net: Any) -> None:
+def test_incoming_ping_is_no_proof_of_liveness_while_a_call_is_unanswered(on_net: Any) -> None:
     """Otherwise a member that can send to us, but not receive from us, would never be suspected."""
 
     @on_net

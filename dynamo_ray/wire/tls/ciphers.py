@@ -16,13 +16,13 @@ RECORD_BYTES = 1 << 14  # the most plaintext in one TLS record
 
 
 class Cipher(Protocol):
-    """The record layer of one connection. Its methods report a failure only in the attributes."""
+    """Encrypts and decrypts a connection's TLS records. Errors set `problem` instead of raising."""
 
     is_ended: bool  # the other side has sent close_notify, or there is a problem
     problem: str | None
 
     def encrypt(self, plain: bytes | bytearray | memoryview, /) -> bytes:
-        """Return the records for `plain`, or nothing if there is a problem."""
+        """Encrypt `plain` into TLS records. Return empty bytes if the cipher has failed."""
 
     def decrypt(self, records: bytes, /) -> bytes:
         """Return the plaintext of the TLS records that these bytes complete."""

@@ -17,7 +17,7 @@ from dynamo_ray.wire.tls.ciphers import Cipher, new_cipher
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol of a plain transport, and the transport of `protocol` once TLS is set up.
+    """A TLS layer between an asyncio TCP transport and the application's `protocol`.
 
     `hostname` is the server's name, or None on the server's side.
     """
@@ -67,7 +67,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._plain.write(records)
 
     def close(self) -> None:
-        """Send the buffered data and close_notify. Do not wait for the other side's."""
+        """Send the buffered data and a TLS close_notify, and close without awaiting a reply."""
         if self.cipher.problem is not None:
             self.abort()
         elif not self._plain.is_closing():

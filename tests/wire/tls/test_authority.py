@@ -27,7 +27,7 @@ def named(tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch
     return path
 
 
-def test_client_with_a_named_authority_connects_by_tls_at_once(
+def test_client_with_a_configured_ca_uses_tls_from_the_first_attempt(
     on_net: Any, named: Path, folder: Path
 ) -> None:
     @on_net
@@ -38,7 +38,7 @@ def test_client_with_a_named_authority_connects_by_tls_at_once(
         assert (await net.connect(listener, peer_credentials(KEY))).connected, "as a member"
 
 
-def test_client_refuses_servers_without_the_named_authority(
+def test_client_refuses_servers_not_signed_by_its_configured_ca(
     on_net: Any, tmp_path: Path, named: Path, other_authority: trustme.CA
 ) -> None:
     """Both servers have the cluster's secret, but one uses plaintext and the other another CA."""

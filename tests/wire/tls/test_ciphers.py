@@ -88,7 +88,7 @@ def test_plaintext_survives_any_split_of_the_records(sides):
         assert plain == b"".join(messages) and not receiver.cipher.is_ended
 
 
-def test_nothing_passes_after_a_damaged_record(sides):
+def test_cipher_processes_no_more_data_after_a_damaged_tls_record(sides):
     near, far = sides
     first, second, third = (far.cipher.encrypt(one) for one in (b"first", b"second", b"third"))
     assert near.cipher.decrypt(first + damaged(second) + third) == b"first"
@@ -107,7 +107,7 @@ def test_close_notify_ends_the_input_without_a_problem(sides):
 
 @needs_native
 @pytest.mark.parametrize("sides", [new_cipher], indirect=True)
-def test_native_cipher_neither_takes_nor_leaves_errors_of_the_thread(sides):
+def test_native_cipher_ignores_old_openssl_errors_and_clears_its_own(sides):
     """OpenSSL keeps one queue of errors for all connections of a thread."""
     (near, far), openssl = sides, ctypes.CDLL(sys.modules["_ssl"].__file__)
     first, second = far.cipher.encrypt(b"first"), far.cipher.encrypt(b"second")

@@ -380,7 +380,7 @@ def test_tls_redirect_without_a_valid_mac_is_refused() -> None:
 
 
 @pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
-def test_tls_by_secret_fails_with_a_server_that_uses_certificates(
+def test_pre_shared_key_tls_fails_with_a_server_that_uses_certificates(
     on_net: Any, folder: Path
 ) -> None:
     @on_net

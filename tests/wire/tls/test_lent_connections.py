@@ -178,7 +178,7 @@ class TestBlockingClient:
         assert setup.client.put("key", b"value").context == b"context"
         assert len(one.asked) == 1
 
-    def test_full_read_leaves_space_for_the_record_that_began_before(self, setup):
+    def test_read_buffer_has_room_for_a_tls_record_begun_in_an_earlier_read(self, setup):
         one, context, size = setup.coordinator, os.urandom(60_000), ciphers.RECORD_BYTES
 
         def answer(message):
@@ -240,7 +240,7 @@ class TestCallerThreads:
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
-    def test_caller_threads_get_no_socket_with_the_python_cipher(self, folder):
+    def test_socket_is_not_lent_to_other_threads_if_tls_runs_in_python(self, folder):
         setup = direct.Setup(1000, str(folder))
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
@@ -249,7 +249,7 @@ class TestPythonCipher:
         finally:
             setup.close()
 
-    def test_caller_threads_do_not_coordinate_with_the_python_cipher(
+    def test_only_the_event_loop_coordinates_requests_if_tls_runs_in_python(
         self, tmp_path, encrypted, monkeypatch
     ):
         monkeypatch.setattr(caller_io, "wait", lambda condition: None)
