@@ -94,7 +94,7 @@ class Backup:
     exact_lost: list[int] = field(default_factory=list)
     """Partitions whose exact keys are not in the backup because the cluster had lost them."""
     exact_skipped: bool = False
-    """True if it was made without exact keys on request. Releases before 0.7 do not record that."""
+    """True if linearizable keys were left out on request. Not recorded before release 0.7."""
 
     @property
     def bytes(self) -> int:
@@ -247,7 +247,7 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
 
 
 def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[ExactRow]:
-    """Read a partition's exact keys from a backup. Raises StorageError if any is invalid."""
+    """Read a partition's linearizable keys from a backup. Raises StorageError if one is invalid."""
     path, rows = backup.exact_path(partition), []
     columns = _read(folder, path, backup, partition, backup.exact_files[partition])
     for key, state in zip(columns.keys, columns.states, strict=True):

@@ -296,7 +296,7 @@ class Log:
         return position
 
     def _cut_back(self) -> bool:
-        """Remove what a failed write has left, and return whether that worked."""
+        """Truncate the log to its length before a failed write, and return whether that worked."""
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:

@@ -95,7 +95,7 @@ def _log_end(disk: Disk) -> dict[str, Any]:
 
 
 def mark_voted(disk: Disk) -> None:
-    """Durably create the marker file VOTED, to record that the node may vote on exact keys."""
+    """Durably create the marker file VOTED, to record that the node may have cast Paxos votes."""
     write_checksummed(disk, VOTED, {"format": 1})
 
 

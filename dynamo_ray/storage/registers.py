@@ -1,4 +1,4 @@
-"""Helpers for opening and checking the store of a node's exact keys, in the folder `exact/`.
+"""Opens and checks the store of a node's exact (linearizable) keys, in the folder `exact/`.
 
 That store has the same log and snapshots as the main store, but holds registers instead of states.
 An offline repair drops unreadable registers and marks their partitions as doubted. The node then
@@ -29,7 +29,7 @@ LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's vot
 
 
 def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
-    """Mark the `doubted` partitions as possibly missing some of this node's votes on exact keys.
+    """Mark the `doubted` partitions as possibly missing some of this node's Paxos votes.
 
     `maps` has one {key: register} dict per partition, and is changed in place. Nothing is written
     to disk, so this also works when the disk is full.
@@ -44,7 +44,7 @@ def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> Non
 
 @contextmanager
 def recovery_advice(disk: Disk) -> Iterator[None]:
-    """Add recovery advice to a DamagedIdentityError raised while opening the exact keys' store."""
+    """Add recovery advice to a DamagedIdentityError from the store of linearizable keys."""
     try:
         yield
     except DamagedIdentityError as error:

@@ -209,7 +209,7 @@ class Store:
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
         """Return a temporary incarnation id, which is not saved, for a node whose disk is full.
 
-        The node may use this id to serve reads, but not to mint. This also syncs the log.
+        The node may use this id to serve reads, but not writes. This also syncs the log.
         """
         if self._disk.exists(UNSYNCED):
             reason = "an earlier fsync failed, so the log must be rewritten first"
@@ -314,7 +314,7 @@ class Store:
         return self._ready.cut(self._covered)
 
     def proved(self, partitions: Iterable[int]) -> None:
-        """Durably record that these partitions are no longer doubted (rule proven-copies)."""
+        """Durably record that these partitions again hold all acknowledged writes."""
         self._update_identity(doubted=self.identity.doubted - frozenset(partitions))
 
     def doubt(self, partitions: Iterable[int]) -> None:
@@ -340,14 +340,14 @@ class Store:
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The slots that were transferred to this node, as {partition: (slot, generation)}."""
+        """The replicas transferred to this node: {partition: (replica number, generation)}."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Durably record that slots were transferred to this node, which will keep their data.
+        """Durably record that this node has received partition replicas, and will keep them.
 
-        `promises` is {partition: (slot, generation)}. The givers have sent all their data for these
-        partitions, so the partitions also stop being doubted (rule synced-transfer).
+        `promises` is {partition: (slot, generation)}. The sources have sent all data of these
+        partitions, so the partitions also count as complete (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -107,7 +107,7 @@ def test_decoded_batch_equals_the_encoded_records(records: list[Record]) -> None
 
 @pytest.mark.extended
 @given(RECORDS)
-def test_both_column_layout_functions_give_the_same_bytes(records: list[Record]) -> None:
+def test_python_and_pyarrow_column_encoders_give_the_same_bytes(records: list[Record]) -> None:
     for values in columns_of(records)[1:3]:
         few, many = codec._buffers_python(values), codec._buffers_arrow(values)
         assert few is not None and many is not None

@@ -113,7 +113,7 @@ def states_after(least: int, most: int) -> list[dict[bytes, tuple[int, bytes]]]:
     return [replayed(one for group in GROUPS[:n] for one in group) for n in range(least, most + 1)]
 
 
-def test_crash_scenario_has_over_70_disk_changes() -> None:
+def test_crash_test_scenario_covers_over_70_crash_points() -> None:
     assert len(crashed_runs("written")) > 70
 
 
@@ -169,7 +169,7 @@ def assert_node_continues(left: MemoryDisk, scenario: Scenario, boot_id: str) ->
     assert held(looked_at(left.killed(), boot_id=boot_id)) == {**before, **replayed([record(77)])}
 
 
-def test_log_that_lost_records_in_a_power_loss_is_doubted() -> None:
+def test_log_that_lost_records_in_a_power_loss_counts_as_incomplete() -> None:
     for stop, scenario in crashed_runs("written"):
         left = scenario.disk.unplugged("synced", "synced")
         found = looked_at(left, boot_id="boot 2")

@@ -124,7 +124,7 @@ def test_truncated_or_flipped_identity_is_refused() -> None:
         started_with("IDENTITY", None)
 
 
-def test_damaged_partition_file_makes_only_its_partition_doubted() -> None:
+def test_damaged_partition_file_makes_only_its_partition_flagged_incomplete() -> None:
     for path in FILES:
         if path.endswith(".arrow"):
             partition = int(path[-11:-6])
@@ -134,7 +134,7 @@ def test_damaged_partition_file_makes_only_its_partition_doubted() -> None:
 
 
 @pytest.mark.extended
-def test_truncated_open_log_yields_a_state_it_had_before() -> None:
+def test_truncated_log_of_a_killed_node_recovers_to_an_earlier_state() -> None:
     # Only a closed log records its length. In an open log, truncation looks like a write torn by a
     # crash, so recovery can only be expected to return some earlier state.
     disk = MemoryDisk()

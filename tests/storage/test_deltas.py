@@ -157,7 +157,7 @@ def frames(disk: MemoryDisk) -> list[Frame]:
     return [one for one in pieces if isinstance(one, Frame) and one.payload is not None]
 
 
-def test_older_release_doubts_a_log_with_deltas(
+def test_older_release_treats_a_log_with_incremental_records_as_incomplete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first releases cannot read delta frames, so they must not consider the log complete."""

@@ -34,7 +34,7 @@ def test_short_read_of_a_log_segment_is_not_taken_for_a_torn_tail() -> None:
     assert before in disk.contents().values(), "the segment must be kept in full, under any name"
 
 
-def test_newest_segment_becomes_a_new_file_after_a_failed_fsync() -> None:
+def test_newest_log_segment_is_rewritten_to_a_new_file_after_a_failed_fsync() -> None:
     """A second fsync of the same file would succeed without writing the data that was dropped."""
     disk = MemoryDisk()
     store = started(disk)
@@ -69,7 +69,9 @@ def test_failed_fsync_is_remembered_even_on_a_completely_full_disk() -> None:
 
 
 @pytest.mark.parametrize("level", Durability)
-def test_start_trusts_the_log_according_to_its_durability_level(level: Durability) -> None:
+def test_log_counts_as_complete_after_a_crash_only_if_its_durability_level_guarantees_it(
+    level: Durability,
+) -> None:
     disk = MemoryDisk()
     store = started(disk, durability=level.name)
     store.append([record(1)])
@@ -80,14 +82,14 @@ def test_start_trusts_the_log_according_to_its_durability_level(level: Durabilit
     assert found.complete == level.survives_power
 
 
-def test_empty_log_is_doubted_after_a_run_at_durability_memory() -> None:
+def test_empty_log_counts_as_incomplete_after_a_run_at_durability_memory() -> None:
     disk = MemoryDisk()
     assert looked_at(disk.killed(), durability="memory").complete, "no earlier run exists"
     started(disk, durability="memory")
     assert not looked_at(disk.killed(), durability="memory").complete
 
 
-def test_log_of_a_killed_run_is_doubted_at_durability_memory() -> None:
+def test_log_of_a_killed_run_counts_as_incomplete_at_durability_memory() -> None:
     """At durability `memory`, writes are acknowledged before any of them reaches the log."""
     disk, memory = MemoryDisk(), {"durability": "memory"}
     store = started(disk, **memory)

@@ -46,11 +46,11 @@ def test_log_synced_after_a_kill_is_trusted_on_another_machine() -> None:
     assert held(found) == replayed(RECORDS)
 
 
-def test_log_without_ended_file_is_doubted_on_another_machine() -> None:
+def test_log_without_sync_marker_counts_as_incomplete_on_another_machine() -> None:
     assert looked_at(on_another_machine(killed()), boot_id="boot 2").doubted == EVERY
 
 
-def test_ended_file_is_not_written_if_the_log_fsync_fails() -> None:
+def test_sync_marker_is_not_written_if_the_log_fsync_fails() -> None:
     disk = killed()
     disk.refuses_to_sync = True
     with pytest.raises(SyncFailedError):
@@ -58,7 +58,7 @@ def test_ended_file_is_not_written_if_the_log_fsync_fails() -> None:
     assert not disk.exists(ENDED)
 
 
-def test_log_is_doubted_on_the_same_machine_if_its_fsync_failed() -> None:
+def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> None:
     """The kernel reports a failed fsync only once, so the fsync at the next start would succeed."""
     for durability in ("written", "synced"):
         disk = killed(durability=durability)
@@ -68,7 +68,7 @@ def test_log_is_doubted_on_the_same_machine_if_its_fsync_failed() -> None:
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_ended_file_is_void_after_the_next_incarnation() -> None:
+def test_sync_marker_is_void_after_the_next_incarnation() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -76,7 +76,7 @@ def test_ended_file_is_void_after_the_next_incarnation() -> None:
     assert looked_at(on_another_machine(disk.killed()), boot_id="boot 3").doubted == EVERY
 
 
-def test_ended_file_is_not_written_if_another_run_has_begun() -> None:
+def test_sync_marker_is_not_written_if_another_run_has_begun() -> None:
     disk = killed()
     synced = sync_log(disk)
     started(disk).append([record(50)])
@@ -85,7 +85,7 @@ def test_ended_file_is_not_written_if_another_run_has_begun() -> None:
     assert not left.exists(ENDED)
 
 
-def test_ended_file_is_not_written_if_a_run_begins_during_the_sync(
+def test_sync_marker_is_not_written_if_a_run_begins_during_the_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()
@@ -99,7 +99,7 @@ def test_ended_file_is_not_written_if_a_run_begins_during_the_sync(
     assert not disk.exists(ENDED)
 
 
-def test_log_truncated_after_its_ended_file_is_doubted() -> None:
+def test_log_truncated_after_its_sync_marker_counts_as_incomplete() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     last = max(name for name in disk.names("") if name.startswith("log-"))
@@ -107,19 +107,19 @@ def test_log_truncated_after_its_ended_file_is_doubted() -> None:
     assert looked_at(disk, boot_id="boot 2").doubted == EVERY
 
 
-def test_ended_file_is_not_trusted_at_durability_memory() -> None:
+def test_sync_marker_is_not_trusted_at_durability_memory() -> None:
     disk = killed(durability="memory")
     mark_ended(disk, sync_log(disk))
     assert looked_at(disk, boot_id="boot 2", durability="memory").doubted == EVERY
 
 
-def test_empty_directory_gets_no_ended_file() -> None:
+def test_empty_directory_gets_no_sync_marker() -> None:
     disk = MemoryDisk()
     mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)
 
 
-def test_ended_file_of_a_run_without_an_incarnation_is_not_trusted() -> None:
+def test_sync_marker_is_not_trusted_if_the_killed_process_never_saved_an_incarnation() -> None:
     """A node finds a torn log on a full disk and is killed. The log must stay doubted."""
     disk = on_another_machine(killed())
     disk.room = 0

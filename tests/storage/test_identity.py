@@ -243,14 +243,14 @@ def test_empty_directory_gets_the_given_node_id_or_a_new_one() -> None:
     assert Store.open(disk, opening(node_id=NODE, name="renamed")).identity.node_id == NODE
 
 
-def test_empty_directory_is_doubted_except_at_the_first_start() -> None:
+def test_empty_directory_counts_as_incomplete_except_at_the_first_start() -> None:
     assert looked_at(MemoryDisk()).complete
     lost = MemoryDisk()
     assert looked_at(lost, first_start=False).doubted == frozenset(range(8))
     assert looked_at(lost).doubted == frozenset(range(8)), "the doubt must survive a restart"
 
 
-def test_start_after_a_crash_in_the_first_start_is_not_doubted() -> None:
+def test_directory_counts_as_complete_after_a_crash_during_its_initialisation() -> None:
     for stop in range(1, 9):
         for names in NAMES_LEFT:
             for how in BYTES_LEFT:

@@ -58,7 +58,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Folder:
     return RemoteFolder(system, "place", "test://place")
 
 
-def test_backup_place_supports_all_file_operations(place: Folder) -> None:
+def test_backup_location_supports_all_file_operations(place: Folder) -> None:
     place.make_dir("a")
     place.make_dir("a")
     assert place.names("a") == [] and place.names("b") == []
@@ -105,12 +105,12 @@ def test_folder_is_refused_where_a_file_is_expected(place: Folder) -> None:
 def test_backup_to_an_object_store_needs_no_delete_permission(tmp_path: Path) -> None:
     system = ObjectStore(fs.SubTreeFileSystem(str(tmp_path), fs.LocalFileSystem()))
     place = RemoteFolder(system, "place", "s3://place")
-    test_backup_is_read_back_from_local_and_remote_places(place)
+    test_backup_is_read_back_from_local_and_remote_locations(place)
     with pytest.raises(WriteFailedError, match=r"ACCESS_DENIED\); check .* your permissions there"):
         place.remove(place.names("")[0])
 
 
-def test_backup_is_read_back_from_local_and_remote_places(place: Folder) -> None:
+def test_backup_is_read_back_from_local_and_remote_locations(place: Folder) -> None:
     name = unused_name(place, "carts", "20260101T000000Z")
     new = BackupWriter(place, name)
     records = [Record(0, b"%04d" % i, STATE, b"") for i in range(9000)]
@@ -143,7 +143,7 @@ def test_backup_location_is_opened_by_path_or_uri(tmp_path: Path) -> None:
         ("/dev/null", "is not a folder"),
     ],
 )
-def test_invalid_place_error_gives_the_reason_and_creates_no_folder(
+def test_invalid_location_error_gives_the_reason_and_creates_no_folder(
     where: str, reason: str, new: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

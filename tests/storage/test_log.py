@@ -182,7 +182,7 @@ class WritesThenFailsDisk(MemoryDisk):
             raise WriteFailedError(path, 0, "input/output error")
 
 
-def test_frame_of_a_failed_append_is_void_after_the_next_append() -> None:
+def test_record_of_a_failed_append_is_not_recovered_once_a_later_append_succeeds() -> None:
     disk = WritesThenFailsDisk()
     store = started(disk)
     store.append([record(0)])
@@ -235,7 +235,7 @@ def test_log_refuses_all_writes_after_a_failed_fsync() -> None:
     assert disk.calls == []
 
 
-def test_failed_fsync_leaves_all_partitions_doubted_until_rebuilt() -> None:
+def test_failed_fsync_leaves_all_partitions_flagged_incomplete_until_rebuilt() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -253,7 +253,7 @@ def test_failed_fsync_leaves_all_partitions_doubted_until_rebuilt() -> None:
     assert looked_at(disk).doubted == {0}
 
 
-def test_doubted_partitions_stay_doubted_after_restart_until_rebuilt() -> None:
+def test_incomplete_partitions_stay_flagged_after_restart_until_rebuilt() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.doubt({1, 3})

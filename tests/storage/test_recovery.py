@@ -177,7 +177,7 @@ def test_torn_tail_after_a_power_loss_costs_no_fsynced_record(how: str) -> None:
         }
 
 
-def test_log_at_durability_written_is_doubted_after_a_power_loss() -> None:
+def test_log_at_durability_written_counts_as_incomplete_after_a_power_loss() -> None:
     disk = written()
     assert looked_at(disk.killed()).complete
     assert looked_at(disk.killed(), boot_id="boot 2").doubted == frozenset(range(8))
@@ -272,7 +272,7 @@ def test_torn_log_tail_is_distinguished_from_damage() -> None:
     assert later.torn_bytes == last.end - last.start and not later.suspect
 
 
-def test_damaged_frame_is_quarantined_and_only_its_partitions_doubted() -> None:
+def test_damaged_frame_is_quarantined_and_only_its_partitions_flagged_incomplete() -> None:
     disk = written()
     content = bytearray(disk.read(FIRST))
     hit = frames_in(disk)[2]
@@ -288,7 +288,7 @@ def test_damaged_frame_is_quarantined_and_only_its_partitions_doubted() -> None:
     }
 
 
-def test_quarantined_partition_stays_doubted_until_rebuilt() -> None:
+def test_quarantined_partition_stays_flagged_incomplete_until_rebuilt() -> None:
     disk = written()
     content = bytearray(disk.read(FIRST))
     content[frames_in(disk)[0].end - 10] ^= 1

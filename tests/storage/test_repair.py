@@ -125,7 +125,7 @@ def is_whole(piece: Frame | Gap) -> bool:
     return isinstance(piece, Frame) and piece.payload is not None
 
 
-def test_sample_directory_has_segments_needed_only_for_put_ids() -> None:
+def test_test_fixture_has_old_log_segments_from_which_overwritten_states_are_recovered() -> None:
     assert len(SEGMENTS) == 4
     assert examine(DISK, opening()).damages == []
     found, replaced = recover_copy(DISK)
@@ -154,7 +154,7 @@ def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
             assert content in kept, (path, at, "the damaged file must be quarantined in full")
 
 
-def test_truncated_closed_log_stays_doubted_after_the_repair() -> None:
+def test_truncated_closed_log_stays_flagged_incomplete_after_the_repair() -> None:
     cut = DISK.killed()
     cut.truncate(SEGMENTS[-1], cut.size(SEGMENTS[-1]) - 3)
     repair(cut)
@@ -231,7 +231,7 @@ def test_repair_starts_a_new_incarnation() -> None:
     assert Store.open(DryRunDisk(disk), opening()).identity.incarnation > last
 
 
-def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
+def test_leftover_bytes_of_a_failed_append_are_ignored_and_not_reported_as_damage() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append(OLD)

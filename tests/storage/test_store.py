@@ -102,7 +102,7 @@ def _records(
     ]
 
 
-def test_unused_store_is_complete_after_it_was_closed(disk: Disk) -> None:
+def test_store_closed_without_any_write_recovers_as_complete(disk: Disk) -> None:
     store, _ = recovered(disk)
     store.close()
     store.close()
@@ -151,7 +151,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_reports_replaced_states_while_their_log_is_kept() -> None:
+def test_recovery_reports_overwritten_states_from_log_segments_older_than_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -175,7 +175,7 @@ def test_recovery_reports_replaced_states_while_their_log_is_kept() -> None:
     assert reported == [(b"k", b"three", b"four")]
 
 
-def test_snapshot_ahead_of_its_log_position_adds_no_replaced_state() -> None:
+def test_recovery_reports_each_overwrite_once_even_if_the_snapshot_has_later_writes() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -191,7 +191,7 @@ def test_snapshot_ahead_of_its_log_position_adds_no_replaced_state() -> None:
     assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
-def test_recovery_reports_replaced_state_if_the_log_lost_its_end() -> None:
+def test_recovery_reports_an_overwrite_that_is_in_the_snapshot_but_lost_from_the_log() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -357,7 +357,7 @@ def test_damaged_clean_stop_record_is_not_trusted() -> None:
         assert not looked_at(damaged, boot_id="boot 2").complete
 
 
-def test_missing_reached_file_or_log_makes_the_directory_suspect() -> None:
+def test_missing_log_or_end_of_log_marker_is_reported_as_possible_data_loss() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])

@@ -1,4 +1,4 @@
-"""The initial assignment of slots to storage nodes in a new cluster.
+"""The initial assignment of slots (replicas of partitions) to storage nodes in a new cluster.
 
 For Q partitions with N copies, the nodes are laid out along a row of N * Q cells, grouped by zone
 and machine. Each node covers one cell for each slot that it should own. Partition u is owned by the
@@ -30,7 +30,7 @@ Row = tuple[int, ...]  # the owners of one partition; the first one mints
 
 
 def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Fraction]:
-    """Return how many slots each node should own, in proportion to its entry in `weights`.
+    """Return how many partition replicas each node should own, in proportion to `weights`.
 
     There are `q` partitions with `n` copies each. `paths` has the (zone, machine, node) of each
     node, sorted. The numbers are capped so that a partition's copies can be placed in different
@@ -113,7 +113,7 @@ def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
 
 
 def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
-    """Distribute groups of slots among nodes, so that node `m` gets about `due[m]` slots in total.
+    """Distribute groups of slots (partition replicas), so that node `m` gets about `due[m]`.
 
     Each entry of `arcs` describes one group, as (number of slots, nodes that may receive them). The
     result has one dict per group, which maps each node to the number of slots that it got.
@@ -126,7 +126,7 @@ def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list
 
 
 class _Flow:
-    """The state of `distribute`: the slots that each node has, and to whom it could pass them."""
+    """The flow network of `distribute`: each node's replicas, and who else may take them."""
 
     def __init__(self, arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> None:
         self._arcs = arcs
@@ -141,7 +141,7 @@ class _Flow:
         self._edges = [self._edges_of(member) for member in range(len(due))]
 
     def balance(self) -> None:
-        """Shift slots from the fullest node to the emptiest that it reaches, while that helps."""
+        """Shift replicas along augmenting paths from full nodes to emptier ones, until even."""
         ranks = sorted(map(self._rank, range(len(self._excess))))
         settled: list[int | None] = [None] * len(ranks)
         while ranks and ranks[-1][0] - ranks[0][0] > self._unit:
@@ -165,7 +165,7 @@ class _Flow:
         return self._excess[member], member
 
     def _edges_of(self, source: int) -> dict[int, int]:
-        """Map each node that could take a slot of `source` to the first group in which it could."""
+        """Map each node that may take a replica from `source` to the first such replica group."""
         edges: dict[int, int] = {}
         for arc in self._arcs_of[source]:
             for target in self._arcs[arc][1]:
@@ -174,7 +174,7 @@ class _Flow:
         return edges
 
     def _search(self, start: int, goal: int, parents: list[int | None]) -> list[int]:
-        """Search breadth first until `goal` is found. Fill in `parents`, and return the nodes."""
+        """Search breadth first for `goal`, fill in `parents`, and return the nodes reached."""
         parents[start], queue, edges = start, [start], self._edges
         for source in queue:
             if source == goal:

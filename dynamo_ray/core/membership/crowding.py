@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.ring import Ring
 
 
 class Crowding(NamedTuple):
-    """The partitions whose copies share a machine, or only a zone, without need."""
+    """The partitions with two replicas on one machine, or in one zone, although avoidable."""
 
     machine: tuple[int, ...]
     zone: tuple[int, ...]

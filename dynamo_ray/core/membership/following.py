@@ -1,4 +1,4 @@
-"""Following Ray's machines: deciding when to add, empty, remove and replace storage nodes.
+"""Decides when to add, drain, remove and replace storage nodes as Ray's machines come and go.
 
 One coordinator leads. In each round it compares the ring with Ray's machines, writes its decisions
 to the journal, and then performs their effects. An effect is repeated until an observation shows
@@ -62,7 +62,7 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 def removal_by_operator(node: Member) -> View:
     """Return a view that removes a node, and keeps its machine from getting one automatically."""
-    # An end lasts as long as the cluster does, and every release passes it on.
+    # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
 
@@ -73,7 +73,7 @@ def is_left_empty(machine: str, view: View) -> bool:
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
-    """Return the id of a temporary node, which identifies it even if the journal is lost."""
+    """Derive a temporary node's id from its name, so that any leader can tell it is temporary."""
     return _id_of(seen.placement.config.cluster_id.hex(), machine, name)
 
 
@@ -114,14 +114,14 @@ class Follower:
         )
 
     def renewed(self) -> Journal:
-        """Return the next version of the journal, with this coordinator as the leader."""
+        """Return the next version of the shared decision journal, led by this coordinator."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
         return replace(journal, version=journal.version + 1, leader=self._me)
 
     def needs_statuses(self, seen: Observation) -> bool:
-        """Return whether there may be something to do. If not, `decide` needs no statuses."""
+        """Return whether a node may have to change, so that `decide` needs the nodes' statuses."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
         has_work = self.renewed().has_work or bool(_temporary(seen))
@@ -130,7 +130,7 @@ class Follower:
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
     ) -> tuple[Journal | None, list[FollowerEffect]]:
-        """Return the journal to write, if any, and the effects to perform once it is written.
+        """Decide on node changes. Return (the journal to save or None, the effects to run then).
 
         `problems` says which effects of the previous round failed.
         """
@@ -160,7 +160,7 @@ def _temporary(seen: Observation) -> list[NodeId]:
 
 
 def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
-    """Yield a sentence for each machine or node that gets no data until an operator acts."""
+    """Yield a status message for each machine or node that is unused until an operator acts."""
     for machine in sorted(seen.without_disk):
         yield (
             f"a machine gets no node, because it has the address or host name of {machine} but not"
@@ -175,7 +175,7 @@ def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
 
 
 def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
-    """Yield each machine once for each node that it lacks."""
+    """Yield each machine once for every storage node that must still be started on it."""
     each = seen.placement.config.nodes_per_machine or "1"
     nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
     for machine in interleave_zones(seen.machines.values()):
@@ -185,7 +185,7 @@ def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
 
 
 class _Round:
-    """The decisions that follow from one observation.
+    """One round of decisions to add, drain or replace nodes, from one observation of the cluster.
 
     `lost` holds the nodes that have been gone for the set time, and `late` the new nodes that
     other changes no longer wait for.
@@ -329,7 +329,7 @@ class _Round:
         return [one for one in self._seen.members.values() if one.node in self.journal.emptying]
 
     def _is_kept(self, node: Member) -> bool:
-        """Return whether a drained machine is back, or an operator gave a temporary node weight."""
+        """Return whether to stop draining `node`: its machine is back, or it was given a weight."""
         is_ending = self.journal.ending is not None and self.journal.ending.node == node.node
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
         return has_weight and self._seen.stays(node.machine) and not is_ending
@@ -362,7 +362,7 @@ class _Round:
                 self._waiting.append(f"{one.name} is removed once it has handed over its data")
 
     def _remove_unstarted_node(self) -> None:
-        """Give up a temporary node that has not started, once no lost node needs it."""
+        """Remove a temporary replacement node that failed to start and is no longer needed."""
         if self.journal.ending or any(map(self._seen.is_gone, self._seen.missing)):
             return
         for one in self.journal.starting:
@@ -399,7 +399,7 @@ class _Round:
         return ""
 
     def _end(self, lost: Member) -> str:
-        """Decide to replace or remove a lost node, or return what that still waits for."""
+        """Decide to replace or remove a lost node. Return the reason if that must wait, or ""."""
         if not self._seen.slots[lost.node]:
             replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
@@ -422,7 +422,7 @@ class _Round:
         return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
-        """Return the node that can take over from `lost` now. If there is none, add one."""
+        """Return a running node that can replace `lost`, or else try to add one and return None."""
         seen, ring = self._seen, self._seen.placement.ring
         temporary = [one for one in self._emptying() if seen.stays(one.machine)]
         spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))
@@ -462,10 +462,10 @@ class _Round:
         self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
-        """Return what a decided replacement waits for, and empty its node if that is back.
+        """Return why the replacement of `old` must wait, or "". If `old` is back, drain it first.
 
         The decision cannot be cancelled, because a former leader may still publish it. Moving the
-        slots to the replacement leads to the same ring, and loses nothing that only `old` has.
+        data to the replacement leads to the same ring, and loses nothing that only `old` has.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

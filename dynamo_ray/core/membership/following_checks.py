@@ -51,22 +51,22 @@ class Observation:
 
     @cached_property
     def missing(self) -> list[Member]:
-        """The nodes that own slots and do not answer."""
+        """The nodes that own partitions and do not answer."""
         return [one for one in self.owners if self.state(one) == "down"]
 
     @cached_property
     def staying(self) -> list[Member]:
-        """The nodes that can be given slots."""
+        """The nodes that can be given partitions: those that are up and not being drained."""
         up = filter(self.is_up, self.members.values())
         return [one for one in up if one.weight > 0 and self.stays(one.machine)]
 
     @property
     def is_minority(self) -> bool:
-        """True if most owners do not answer. The observer may be cut off, with a stale view."""
+        """True if most storage nodes do not answer, so the observer itself may be cut off."""
         return 2 * len(self.missing) > len(self.owners)
 
     def has_room_beside(self, node: Member) -> bool:
-        """Return whether a node's data would still fit if it shared its memory with one more."""
+        """Return whether `node` would have enough memory if its machine ran one more node."""
         memory = self.statuses[node.name].get("memory", {})
         count = sum(one.machine == node.machine for one in self.members.values())
         return not memory.get("bound") or memory["used"] * (count + 1) < memory["bound"] * count
@@ -96,7 +96,7 @@ class Observation:
         return bool(self.statuses.get(node.name, {}).get("exact", {}).get("without_votes"))
 
     def is_unused(self, node: Member) -> bool:
-        """Return whether a node is up, owns no slot, and is not about to get one."""
+        """Return whether a node is up, owns no partition, and is not about to get one."""
         if self.slots[node.node] or not self.has_data(node):
             return False
         return all(one.target != node.node for one in self.placement.under_way.values())
@@ -107,7 +107,7 @@ class Observation:
     def other_owners(self, node: Member) -> list[Member]:
         """Return the other owners of a node's partitions.
 
-        If it has none, return all owners, because any of them may just have given it a slot.
+        If it has none, return all owners, because any of them may just have given it one.
         """
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}
@@ -209,7 +209,7 @@ def mixed_releases(seen: Observation) -> str:
 
 
 def listed(nodes: Iterable[Member]) -> str:
-    """Return the names of the first few nodes, and the number of the others."""
+    """Format the nodes' names for a message, such as "n1, n2, n3, n4 and 2 more"."""
     names = [one.name for one in nodes]
     more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
     return ", ".join(names[:MAX_NAMES]) + more

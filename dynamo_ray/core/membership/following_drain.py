@@ -15,9 +15,9 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Return a target for each of `slots` whose partition has W live copies.
+    """Choose a new node for each replica in `slots` whose partition has W live copies.
 
-    A target is up, and its machine has no other copy, even once `ending` is published.
+    The chosen node is up, and its machine has no other copy, even after the replacement `ending`.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

@@ -1,4 +1,4 @@
-"""The journal of a cluster that follows Ray's machines: who leads, and which changes are begun.
+"""The journal of automatic node changes: which coordinator leads, and what it has begun.
 
 The journal is kept in Ray, and each version can be written only once. The leader writes a decision
 before it acts on it, so two coordinators never act on different decisions, and a successor
@@ -34,12 +34,12 @@ class Journal:
     """The nodes to remove once they are empty, with their earlier weights (0 if temporary)."""
     ending: Ending | None = None
     heir: NodeId = b""
-    """The latest replacement, until it has all data and votes."""
+    """The latest replacement node, until it has copied all data and Paxos state."""
     must_balance: bool = False
     done: tuple[tuple[float, str], ...] = ()
     """The latest changes, as (Unix time, sentence)."""
     waiting: tuple[str, ...] = ()
-    """A sentence for each change that is under way or held back."""
+    """A status message for each node change that is in progress or blocked."""
 
     @property
     def has_work(self) -> bool:

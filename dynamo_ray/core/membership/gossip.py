@@ -57,7 +57,7 @@ def missing_entries(view: View, other: View) -> View:
 
 
 def unknown_rows(view: View, rows: Iterable[Any]) -> list[Any]:
-    """Return a serialised view without the slots and transfer requests that `view` has.
+    """Filter the serialised view `rows`: drop the owner and transfer entries that `view` has.
 
     Gossip delivers each row several times, and this is cheaper than parsing it again. Raises
     ValueError or TypeError if `rows` has the wrong shape.
@@ -137,7 +137,7 @@ def _missing_entries(view: Mapping[Any, Any], other: Mapping[Any, Any]) -> dict[
 
 
 def _texts(view: View) -> Iterator[tuple[Key | int | bytes, str]]:
-    """Yield each entry's key, and the text that is hashed. All releases must use the same text."""
+    """Yield (key, text to hash) for each entry of a view. All releases must use the same text."""
     for key, record in view.records.items():
         yield key, repr(("records", key, record.to_row()))
     for slot, (generation, owner) in view.slots.items():

@@ -1,4 +1,4 @@
-"""A slot assignment that is being rebalanced, with the indexes that rebalance.py needs.
+"""An assignment of slots (replicas of partitions) to nodes, indexed for rebalance.py.
 
 Nodes are numbers, and a set of nodes is an integer with one bit for each. The *partners* in a slot
 are the partition's other owners.
@@ -33,7 +33,7 @@ def with_owner(row: Row, copy: int, node: int) -> Row:
 
 
 class Layout:
-    """The owners of each partition. Lists with an entry for each node end with one for `HOLE`."""
+    """The owners of each partition. Per-node lists end with an entry for unassigned replicas."""
 
     def __init__(
         self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
@@ -43,17 +43,17 @@ class Layout:
         due, unit = as_integers(shares(paths, weights, len(rows), len(self.copies)))
         due.append(0)
         self.unit = unit * len(self.copies)
-        """The value of one slot in `excess` and `excess_at`."""
+        """The amount by which one replica counts in `excess` and `excess_at`."""
         self.excess = [-share * len(self.copies) for share in due]
-        """How far each node is above its share."""
+        """The replicas that each node owns beyond its fair share, multiplied by `unit`."""
         self.excess_at = [[-share for share in due] for _ in self.copies]
-        """The same for each position in a row."""
+        """Each node's `excess`, counted separately for each position in the owner lists."""
         self.partitions: dict[Row, list[int]] = {}
-        """The partitions that have each row."""
+        """The partitions that have each list of owners."""
         self.held: list[dict[Row, list[tuple[Row, int]]]] = [{} for _ in due]
-        """Each node's distinct slots as (row, copy), by their partners."""
+        """Each node's replicas as (owner list, position), grouped by the other owners."""
         self.shared: list[dict[int, int]] = [{} for _ in due]
-        """How many partitions each node has in common with each other."""
+        """The number of partitions that each pair of nodes has in common."""
         self._takers: dict[Row, int] = {}
         self._takers_from: dict[int, int] = {}
         self._neighbours = [_neighbours(paths, depth) for depth in (1, 2)]
@@ -78,7 +78,7 @@ class Layout:
         return found
 
     def takers_from(self, source: int) -> int:
-        """Return the nodes that may take any slot of `source`."""
+        """Return a bit set of the nodes that may take over some replica from the node `source`."""
         if source not in self._takers_from:
             self._takers_from[source] = reduce(or_, map(self.takers, self.held[source]), 0)
         return self._takers_from[source]
@@ -123,7 +123,7 @@ class Layout:
 
 
 def _neighbours(paths: Sequence[Path], depth: int) -> list[int]:
-    """Return for each node the nodes in its zone (`depth` 1) or on its machine (2)."""
+    """Return for each node a bit set of the nodes in its zone (`depth` 1) or on its machine (2)."""
     places = defaultdict[object, int](int)
     for node, path in enumerate(paths):
         places[path[:depth]] |= 1 << node

@@ -56,7 +56,7 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Return the bits with which a node's membership record shows its config's revision."""
+    """Shift a cluster config's revision to its bits in a membership record's revision number."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 

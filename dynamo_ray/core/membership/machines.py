@@ -103,7 +103,7 @@ def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
 
 
 def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list[str]]:
-    """Return (a machine for each named disk, a sentence for each disk that cannot be used).
+    """Return (a Machine for each data disk with a machine name, a warning per unusable disk).
 
     Ray nodes that share a directory on one host are one machine. A name that appears on several
     hosts is not used, because it does not tell where the data is.
@@ -130,7 +130,7 @@ def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list
 
 
 def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
-    """Return a sentence if a cluster whose nodes are on `machines` has all copies on one."""
+    """Return a warning if all replicas are on one machine, or "". `machines` has each node's."""
     if copies < 2 or len({*machines}) > 1:
         return ""
     return f"all {copies} copies share one machine; for several, create a cluster with --spread"

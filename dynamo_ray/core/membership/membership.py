@@ -1,4 +1,4 @@
-"""The view: what one member knows about the cluster's members, slot owners and planned transfers.
+"""The view: one member's knowledge of all members, and who owns each slot (partition replica).
 
     part               content                                     written by
     records            each member's address, zone and so on       the member itself
@@ -62,7 +62,7 @@ class MemberRecord:
 
 
 class Slot(NamedTuple):
-    """The entry in the view that names the current owner of a slot."""
+    """The membership view's entry for the current owner of one replica of a partition."""
 
     generation: int
     owner: bytes
@@ -73,7 +73,7 @@ class Slot(NamedTuple):
 
 
 class TransferRequest(NamedTuple):
-    """An operator's request to move a slot to the node `target`.
+    """An operator's request to move a slot (one replica of a partition) to the node `target`.
 
     `generation` is the slot's generation when the request was made, and the request lapses once
     that changes. `stamp` is a timestamp: if two requests for a slot compete, the later one wins.

@@ -1,4 +1,4 @@
-"""Planning of membership changes: which slots would move, without moving any (Dynamo §4.8).
+"""Planning of membership changes: which slots (partition replicas) would move (Dynamo §4.8).
 
 A plan is a pure function of the ring and the requested change. It moves as few slots as balance and
 zones allow. A replacement node gets exactly the slots of the node that it replaces.
@@ -49,7 +49,7 @@ class Plan:
         return {m.partition * self.before.copies + m.copy: m.target for m in self.moves}
 
     def copies(self) -> Mapping[NodeId, tuple[int, int]]:
-        """Map each node to the number of slots that it owns (before, after) the change."""
+        """Map each node to the number of replicas that it owns (before, after) the change."""
         before, after = Counter(self.before.slots), Counter(self.after.slots)
         nodes = dict.fromkeys(m.node for ring in (self.before, self.after) for m in ring.members)
         return {node: (before[node], after[node]) for node in nodes}
@@ -105,7 +105,7 @@ def plan_rebalance(ring: Ring) -> Plan:
 
 
 def rebalance_moves(placement: Placement) -> dict[int, NodeId]:
-    """Return the moves that would balance the ring, as a map from slot to target.
+    """Return the moves that would balance the ring, as {number of a replica: its new node}.
 
     The result is empty while other moves are in progress, because those will change the ring.
     """

@@ -75,7 +75,7 @@ def coordinator_of(node: str) -> str:
 
 
 def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict[str, str]:
-    """Return those entries of the pool `homes` whose coordinators run on another machine."""
+    """Filter `homes`, {coordinator: intended machine}, for the coordinators that run elsewhere."""
     return {
         one.name: home for one in records if (home := homes.get(one.name)) and home != one.machine
     }

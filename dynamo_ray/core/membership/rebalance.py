@@ -1,4 +1,4 @@
-"""Rebalancing of an existing slot assignment after nodes join or leave.
+"""Reassigns slots (replicas of partitions) to balance the ring after nodes join or leave.
 
 Every move sends a partition over the network, so the algorithm moves few slots. A node's *share* is
 the number of slots that it should own, given its weight. There are four steps:
@@ -35,7 +35,7 @@ Candidate = tuple[int, Row]  # a source, and its partners in some of its slots
 def rebalance_slots(
     rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
 ) -> list[Row]:
-    """Reassign few slots so that each node owns a share in proportion to its weight.
+    """Reassign few partition replicas so that each node's share is in proportion to its weight.
 
     Each partition's copies are also spread over zones and machines. `rows` lists each partition's
     owners as node numbers, and the result has the same form. `paths[n]` is the (zone, machine,
@@ -70,7 +70,7 @@ def _fill(layout: Layout) -> None:
 
 
 def _vacate_crowded(layout: Layout) -> bool:
-    """Vacate one slot of each partition that could be spread wider. Return whether any was."""
+    """Unassign one replica of each partition that spans too few zones or machines. True if any."""
     for row, partitions in list(layout.partitions.items()):
         machines = [layout.paths[node][:2] for node in row]
         crowded = [c for c in layout.copies if not layout.takers(partners_in(row, c)) >> row[c] & 1]
@@ -81,7 +81,7 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Exchange a slot's move for another between the same nodes, if that evens out first owners."""
+    """Swap a planned move for another, if nodes then head the preference lists more evenly."""
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
     gap = firsts[source] - firsts[taker] if copy else firsts[taker] - firsts[source]
@@ -102,19 +102,19 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 
 
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
-    """Return how many more partitions `partners` share with `source` than with `taker`."""
+    """Count the partitions that the nodes `partners` share with `source`, minus with `taker`."""
     old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
 
 
 def _keep_positions(before: Row, after: Row) -> Row:
-    """Reorder `after` so that the owners that stay keep their slots."""
+    """Reorder the owner list `after` so that nodes also in `before` keep their positions."""
     new = (node for node in after if node not in before)
     return tuple(node if node in after else next(new) for node in before)
 
 
 class _Relief:
-    """Direct moves from `sources` with at least `surplus` to nodes that lack at least `deficit`."""
+    """Moves replicas from nodes `surplus` or more above their share to nodes `deficit` below."""
 
     def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
         self._layout, self._surplus, self._deficit = layout, surplus, deficit
@@ -132,7 +132,7 @@ class _Relief:
             takers = [taker for taker in takers if self._take(taker)]
 
     def _take(self, taker: int) -> bool:
-        """Assign the best fitting slots to the node `taker`. Return whether it needs more."""
+        """Move the most suitable replicas to the node `taker`. Return whether it needs more."""
         layout = self._layout
         found = {*islice(self._near(taker), self._sample), *islice(self._any(taker), self._sample)}
         if not found:
@@ -154,7 +154,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield slots for a node, from partitions of the nodes with which it shares most."""
+        """Yield replicas that `taker` may take, from partitions of its most frequent co-owners."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -190,7 +190,7 @@ class _Relief:
 
 
 def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> bool:
-    """Pass one slot along a chain, from a node with `surplus` to one with `deficit`.
+    """Pass a slot (replica) along a chain of nodes, from one above its share to one below it.
 
     Return False if there is no such chain. Passing on a slot that moves anyway adds no move, so the
     breadth-first search tries those slots first.
@@ -221,7 +221,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Return the (partition, copy) of one of `slots` with which `chain` can continue."""
+    """Pick a replica from `slots` to extend a chain of moves. Return (partition, position)."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

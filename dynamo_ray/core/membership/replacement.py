@@ -19,13 +19,13 @@ class Spread(NamedTuple):
 
 
 def possible_spread(members: Iterable[Member], copies: int) -> Spread:
-    """Return the spread that a balanced ring of these members gives every partition."""
+    """Return how many zones and machines a partition's replicas can span with these members."""
     zones, machines = _spread([member for member in members if member.weight > 0])
     return Spread(min(zones, copies), min(machines, copies))
 
 
 def crowded_by(ring: Ring, old: Member, new: Member) -> int:
-    """Return how many partitions have fewer zones or machines once `new` has the slots of `old`."""
+    """Count the partitions that would span fewer zones or machines if `new` replaced `old`."""
     members = {member.node: member for member in ring.members}
     count = 0
     for owners, partitions in Counter(map(ring.owners, range(ring.partitions))).items():
@@ -43,7 +43,7 @@ def machine_for_replacement(
     """Return the best of `machines` for the node that replaces `old`.
 
     Most important is that the ring can still be spread over zones and machines. Next come the old
-    node's machine and zone, a place from which no slot has to move on, and a low load.
+    node's machine and zone, a place from which no replica has to move on, and a low load.
     """
     others = [member for member in ring.members if member.node != old.node]
     load = Counter(member.machine for member in others)

@@ -57,7 +57,7 @@ def partitions_of(keys: Sequence[bytes], partitions: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A storage node with the attributes that determine which slots it gets.
+    """A storage node, with the attributes that decide which slots (partition replicas) it gets.
 
     A node gets slots in proportion to its `weight`. The copies of a partition are spread over
     different values of `zone` and `machine`. `node` is the node's id, and `name` is for display.
@@ -97,7 +97,7 @@ def by_name(member: Member) -> tuple[str, int, str]:
 
 @dataclass(frozen=True)
 class Ring:
-    """The storage nodes of the cluster (`members`) and the owner of each slot.
+    """The storage nodes of the cluster (`members`) and the owners of each partition.
 
     `slots[partition * copies + i]` is the partition's i-th owner. Raises ValueError if an owner is
     not in `members`, or if a partition has the same owner twice.
@@ -145,7 +145,7 @@ class Ring:
         return hash(self.epoch)
 
     def owners(self, partition: int) -> tuple[NodeId, ...]:
-        """Return the partition's N owners, in the order in which they are tried for mints."""
+        """Return the partition's N owners, in the order of its preference list."""
         return self._owners[partition]
 
     def preference(self, partition: int) -> tuple[NodeId, ...]:
@@ -188,7 +188,7 @@ class Ring:
         return tuple(dict.fromkeys(self._owners))
 
     def slots_of(self, node: NodeId) -> list[int]:
-        """Return the slots that `node` owns, in ascending order."""
+        """Return the indexes in `slots` of the partition replicas that `node` owns, ascending."""
         if node not in self._slots_of:
             self._slots_of[node] = [at for at, owner in enumerate(self.slots) if owner == node]
         return self._slots_of[node].copy()
@@ -233,7 +233,7 @@ class Ring:
 
 
 def rows_of(slots: Sequence[NodeId], copies: int) -> Iterable[tuple[NodeId, ...]]:
-    """Return the owners of each partition, given the owner of each slot."""
+    """Split the flat list of all replicas' owners into one tuple of owners per partition."""
     return zip(*(slots[copy::copies] for copy in range(copies)), strict=True)
 
 

@@ -66,7 +66,7 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Return `version`, with its feature level if `beside` has the same version number."""
+    """Format a release for display. Add `level` if only that tells it from the release `beside`."""
     is_ambiguous = version == beside[0] and level != beside[1]
     return f"{version} (level {level})" if is_ambiguous else version
 

@@ -90,7 +90,7 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return the slots that `node` got from replaced or removed nodes, without a transfer."""
+        """Return the partition replicas that `node` inherited from replaced or removed nodes."""
         if not self.view.removals:
             return {}
         found: dict[int, Slot] = {}
@@ -107,8 +107,8 @@ class Placement:
     def unclaimed(self, node: NodeId) -> frozenset[int]:
         """Return the partitions that `node` owns only provisionally, in place of an unknown node.
 
-        The view may assign a slot to a new node whose membership record has not arrived yet. Until
-        it arrives, the ring gives that slot to a known node.
+        The view may assign a replica to a new node whose membership record is delayed. Until
+        it arrives, the ring gives that replica to a known node.
         """
         return frozenset(
             slot // self.ring.copies

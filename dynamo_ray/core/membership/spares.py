@@ -1,4 +1,4 @@
-"""The part of a preference list that follows the owners: the possible stand-ins.
+"""The part of a preference list that follows the owners: the fallback nodes (stand-ins).
 
 They follow clockwise by id from the first owner, interleaved by zone and, within a zone, by
 machine. This order depends only on the owners and the members, so moves in other partitions do not
@@ -55,7 +55,7 @@ class SpareOrder:
 
 
 class Spares:
-    """The nodes that follow certain owners, as an iterable that can be walked repeatedly."""
+    """The fallback nodes that follow `owners` in their preference list, computed lazily."""
 
     __slots__ = ("_order", "_owners")
 

@@ -27,7 +27,7 @@ States = Mapping[bytes, bytes]
 
 
 class Tally(NamedTuple):
-    """The number of dead keys in one partition, and what it cost to find it."""
+    """The number of deleted or expired keys in one partition, and the CPU cost of the count."""
 
     dead: float
     cost: int
@@ -75,7 +75,7 @@ class Census:
 
 
 def scan_states(states: Any, wall_ms: int) -> Tally:
-    """Count the ordinary keys of a partition that have no value at `wall_ms`."""
+    """Count a partition's eventually consistent keys that are deleted or expired at `wall_ms`."""
     if not isinstance(states, dict):
         step = _step(len(states) * TABLE_COST)
         seen, dead = states.count_dead(wall_ms, step)
@@ -95,7 +95,7 @@ def scan_states(states: Any, wall_ms: int) -> Tally:
 
 
 def scan_registers(registers: States, wall_ms: int) -> Tally:
-    """Count the registers of a partition that have no value. Expired ones soon lose theirs."""
+    """Count or estimate a partition's Paxos registers (linearizable keys) that hold no value."""
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
     share = sum(has_value(content_in(one)) for one in sample) / max(1, len(sample))
@@ -104,7 +104,7 @@ def scan_registers(registers: States, wall_ms: int) -> Tally:
 
 
 def _step(cost: int) -> int:
-    """Return at which distance to sample keys whose full scan has this cost."""
+    """Return k such that scanning every k-th key fits the budget, if a full scan costs `cost`."""
     step = max(1, -(-cost // BUDGET))
     while gcd(step, 2 * 3 * 5) > 1:  # deletes often have a period, such as every tenth key
         step += 1

@@ -1,4 +1,4 @@
-"""Paginated listing of the exact keys that an owner holds, in key order.
+"""Paginated listing of the exact (linearizable) keys that a node holds, in key order.
 
 For each key, a page has the accepted ballot, the version number and the size of the value. A page
 also says whether it is complete. It is incomplete if the node is a recovering acceptor, and so may
@@ -40,7 +40,7 @@ def has_all_votes(owner: ExactOwner, partition: int) -> bool:
 
 
 def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> KeySummary:
-    """Return a register's summary, in which a value whose lifetime has ended counts as absent."""
+    """Return a Paxos register's ballot, version and size. An expired value counts as absent."""
     summary = summary_of(register)
     if summary.version:
         content = content_in(register)

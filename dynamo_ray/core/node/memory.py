@@ -1,4 +1,4 @@
-"""How much memory a node uses, and how much it may use.
+"""Estimates a node's memory usage, and compares it with the node's limit.
 
 At its limit, a node refuses new data from clients, but still accepts copies from other nodes. At
 1.25 times the limit, it refuses those too. Writes that need no additional memory are always
@@ -23,7 +23,7 @@ WARN_RATIO = 0.8
 
 
 def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
-    """Estimate the bytes of memory used by a node's data, including its exact keys."""
+    """Estimate the bytes of memory used by a node's data, including its linearizable keys."""
     registers = exact.registers.maps if exact is not None else []
     maps, trees = replica.maps, sum(map(bool, replica.maps))
     if isinstance(maps[0], dict):

@@ -182,13 +182,13 @@ class Node:
 
     @property
     def to_rebuild(self) -> frozenset[int]:
-        """The doubted partitions that this node may now rebuild from the other owners' data."""
+        """The possibly incomplete partitions that this node may now copy from other replicas."""
         # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.source.inheriting
 
     @property
     def strays(self) -> int:
-        """The number of other nodes' partitions of which this node may hold the only data."""
+        """The number of partitions that this node does not own, but has yet to hand off."""
         spare = self.exact.acceptor.spare if self.exact is not None else set()
         return len(self.target.strays | spare)
 
@@ -204,7 +204,7 @@ class Node:
         """Handle the request `message`, and return the resulting effects. The reply goes to `to`.
 
         `expires_ms` is the request's deadline, or 0 for none. It is monotonic time like `now_ms`,
-        whereas `wall_ms` is wall time. `epoch` is the sender's epoch, or None to skip that check.
+        whereas `wall_ms` is wall time. `epoch` is the sender's ring version, or None for any.
         """
         if epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact):
             self._is_quiet = False
@@ -223,7 +223,7 @@ class Node:
         return self._perform(self._serve(to, message, expires_ms, now_ms, wall_ms))
 
     def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[NodeEffect]:
-        """Handle a coordinator's long poll for changes of exact keys."""
+        """Handle a coordinator's long poll for changes of linearizable keys."""
         if self._watches is None:
             return [SendReply(to, EXACT_NOT_READY)]
         return self._perform(self._watches.on_poll(to, poll, now_ms))
@@ -289,7 +289,7 @@ class Node:
 
     @property
     def may_reply_at_once(self) -> bool:
-        """Whether all that a read can show is in the log (rule persist-first)."""
+        """Whether every change in memory is logged, so that reads need not wait for the log."""
         return self.replica.queue.is_empty
 
     @property
@@ -492,7 +492,7 @@ class Node:
         return out
 
     def _serve_locally(self, message: NodeRequest) -> list[NodeEffect]:
-        """Handle a request that this node sends to itself, without checking the epoch."""
+        """Handle a request that this node sends to itself, without comparing ring versions."""
         to, owned, closed = LocalCaller(message), self.replica.owned, self.source.closed
         if isinstance(message, Merge) and check_epoch(
             self._ring, owned, closed, message, ANY_EPOCH

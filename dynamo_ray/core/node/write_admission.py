@@ -64,7 +64,7 @@ class WriteAdmission:
 
     @property
     def recheck_bytes(self) -> int:
-        """How many bytes the node may log before it must measure free memory and disk again."""
+        """The bytes that the node may log before it must measure free memory and disk again."""
         left = [self.memory.bound - self.memory.used] if self.memory.bound else []
         if (space := self.disk.space) is not None:
             left.append(space.free - space.reserve)

@@ -1,1 +1,1 @@
-"""Background work on a node's data: anti-entropy, slot transfers, rebuilds, tombstone removal."""
+"""Background work on a node's data: anti-entropy, transfers, rebuilds and tombstone removal."""

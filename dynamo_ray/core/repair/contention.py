@@ -1,4 +1,4 @@
-"""How sources share the machines that their transfers use, without talking to each other.
+"""Divides a machine's time among the nodes that transfer partitions (sources), without messages.
 
 Each machine has time for one source's requests, whether it sends or receives them. All sources know
 the pending transfers from the view, so each can compute its own part. Transfers between different
@@ -16,14 +16,14 @@ GOLDEN_RATIO = 0x9E3779B1  # as a fraction of 2 ** 32
 
 
 def in_sending_order(slots: Iterable[int]) -> list[int]:
-    """Shuffle a source's slots, so that it serves all its targets evenly over time."""
+    """Shuffle the replicas that a node must send, so that all receiving nodes progress evenly."""
     return sorted(slots, key=lambda slot: slot * GOLDEN_RATIO % 2**32)
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Return how many sources use the busiest of the machines that the transfers of `me` use.
+    """Count the sending nodes (sources) that compete for the busiest machine that `me` needs.
 
-    A source counts fully on its own machine, and on another by the fraction of its slots that go
+    A source counts fully on its own machine, and on another by the fraction of its data that goes
     there. Transfers that wait for an unreachable node do not count. The result is at least 1.
     """
     ring = placement.ring

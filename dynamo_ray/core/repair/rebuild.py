@@ -1,4 +1,4 @@
-"""Rebuilding of doubted partitions by copying their data from the other owners.
+"""Rebuilding of doubted (possibly incomplete) partitions from the other owners' data.
 
 A node may lose acknowledged writes through a power loss, a failed fsync, or a damaged or lost disk.
 Its partitions are then doubted, and do not count towards read quorums. For each of them it fetches
@@ -50,7 +50,7 @@ class MergeLocally:
 
 @value
 class RecordComplete:
-    """Effect: record on disk that `partitions` are no longer doubted, then call `on_recorded`."""
+    """Effect: record on disk that `partitions` are complete again, then call `on_recorded`."""
 
     partitions: frozenset[int]
 
@@ -101,7 +101,7 @@ class Rebuild:
         now: float,
         is_quiet: bool = True,
     ) -> list[RebuildEffect]:
-        """Advance the rebuild of the partitions that are both `doubted` and `owned` by this node.
+        """Advance the rebuild of the `owned` partitions that are `doubted` (possibly incomplete).
 
         Several are rebuilt at once only if the node has had no recent client traffic (`is_quiet`).
         """

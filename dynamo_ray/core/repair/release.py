@@ -1,4 +1,4 @@
-"""The last step of a slot transfer: the source keeps its copy until the target has taken over.
+"""The last step of a replica's transfer: the source keeps its copy until the target takes over.
 
 The target may be lost, or lose its disk, after it has committed the transfer. The source's copy can
 then be the only one. So once the new owner is published, the source repeats the `CommitTransfer`.

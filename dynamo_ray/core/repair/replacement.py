@@ -1,4 +1,4 @@
-"""How a replacement node becomes the owner of a dead node's slots.
+"""Makes a replacement node the owner of a dead node's slots (its replicas of partitions).
 
 Another node may also believe that it owns such a slot, for example because the slot was moved to it
 just before the old node died. To be sure that it is the only owner, the replacement takes two
@@ -35,7 +35,7 @@ class SlotReplacement:
         self._aware: dict[tuple[int, Slot, bool], set[bytes]] = {}
         self._unclaimed: frozenset[int] = frozenset()
         self.slots: dict[int, Slot] = {}
-        """The inherited slots whose new entry some other owner has not seen yet."""
+        """The replicas inherited from a dead node, until all other owners know of the change."""
 
     @property
     def partitions(self) -> frozenset[int]:

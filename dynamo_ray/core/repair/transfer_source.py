@@ -1,4 +1,4 @@
-"""The source's side of a slot transfer, which runs while both nodes keep serving requests.
+"""The source's side of the transfer of a slot (a partition replica), while both nodes serve.
 
 A transfer has five steps:
 
@@ -65,7 +65,7 @@ COMMITTED_STEPS = Step.COMMITTED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The source's state machine for the transfer of one slot."""
+    """The sending node's state machine for the transfer of one replica of a partition."""
 
     def __init__(
         self,
@@ -231,12 +231,12 @@ class SlotTransfer:
 
 
 MAX_BATCH_SLOTS = 16
-"""The maximum number of slots whose transfers are completed in one batch."""
+"""The maximum number of replica transfers that are completed in one batch."""
 MANY_PARTITIONS = 1024
 MAX_BATCH_SMALL_SLOTS = 32
-"""The same in a ring of MANY_PARTITIONS or more, whose slots hold less data."""
+"""The maximum transfers per batch in a ring of MANY_PARTITIONS or more, where each is small."""
 MAX_BEGUN_SMALL_SLOTS = 3
-"""How many transfers in such a ring may have begun while the first of them is being copied.
+"""The maximum number of transfers begun at a time, in a ring of MANY_PARTITIONS or more.
 
 A transfer begins with two round trips and an fsync, which take as long as copying a small slot.
 """

@@ -1,4 +1,4 @@
-"""The target's side of a slot transfer, and the cleanup of partitions that a node does not own.
+"""Receives a slot (a partition replica), and cleans up partitions that the node does not own.
 
 When the source has sent all data of a slot, the target fsyncs it and records on disk that it must
 keep that data. Without this record (a *grant*), the cleanup could delete the data before the
@@ -87,7 +87,7 @@ class TransferTarget:
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def must_keep(self, partition: int) -> bool:
-        """Return whether this node must keep its data of `partition`, as an owner or a target."""
+        """Return whether to keep the data of `partition`, as when this node owns or receives it."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
@@ -96,7 +96,7 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return the (slot, generation) that this node is receiving in the transfer `token`.
+        """Return (replica number, ownership generation) of the incoming transfer with id `token`.
 
         Return None if no such transfer of `partition` is in progress.
         """
@@ -155,7 +155,7 @@ class TransferTarget:
 
     @property
     def strays(self) -> set[int]:
-        """The partitions that this node has data for, and may still have to pass on."""
+        """The partitions that this node does not own, but whose data it has yet to hand off."""
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
         return {one for one in held if one not in owned and not self._was_given_away(one)}

@@ -1,4 +1,4 @@
-"""Allocation of the dot for each version that a node mints, so that no dot is used twice.
+"""Allocates a unique dot for each version that a node mints (creates for a write).
 
 A dot is a writer id, `node#incarnation.key_epoch`, plus a counter. A node that deletes its copy of
 a key also forgets the key's counter. So its next mint for that key takes a new key epoch, which
@@ -26,17 +26,17 @@ class DotAllocator:
         # The last key epoch. It is in an array so that the fast path can increment it too.
         self.last = array("Q", [0])
         self.ended: set[bytes] = set()
-        """The keys for which the next mint must start a new key epoch, although they are held."""
+        """The stored keys whose next version must get a new writer id."""
 
     def begin(self, incarnation: bytes) -> None:
-        """Start minting under `incarnation`, an id that must be new and already fsynced."""
+        """Start assigning versions under `incarnation`, which must be new and already fsynced."""
         assert self._node + incarnation != self.prefix, "the same dots would be minted again"
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0
         self.ended.clear()
 
     def end(self) -> None:
-        """Stop minting after a failed log append, until a new incarnation begins."""
+        """Stop assigning versions after a failed log append, until a new incarnation begins."""
         self.prefix, self.begun = b"", False
 
     def next_dot(self, key: bytes, held: bytes | None) -> Dot:
@@ -51,9 +51,9 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Make the next mint for `key` use a new writer id if a change brought back an old one.
+        """Give the next version of `key` a new writer id if a change brought back an old one.
 
-        `before` and `after` are the key's states around the change. Minting under a writer id that
+        `before` and `after` are the key's states around the change. Writing under a writer id that
         this node had stopped using could repeat a dot.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged

@@ -1,6 +1,6 @@
 """Types for the results that the fast path in C (native/node/) returns for a batch of requests.
 
-The fast path handles fetches, mints and merges, unless they involve a retry or a limit. It gives
+The fast path handles reads, writes and merges, unless they involve a retry or a limit. It gives
 the same results as the Python code in replica/replica.py, which handles all other requests.
 """
 
@@ -44,7 +44,7 @@ class FastChanges(Protocol):
 
     @property
     def hinted(self) -> Sequence[tuple[bytes, bytes, int, int]]:
-        """The arguments of `Hints.add` for each hinted copy. Only `Hints.of_key` has them yet."""
+        """The (owner, key, partition, size) of each new hint, still to be passed to `Hints.add`."""
 
     @property
     def growth(self) -> int: ...

@@ -1,4 +1,4 @@
-"""The hints of a stand-in, and their delivery to the owners (Dynamo §4.6, hinted handoff).
+"""The hints of a fallback replica, and their delivery to owners (Dynamo §4.6, hinted handoff).
 
 A hint records that this node keeps its copy of a key for an owner. On every tick, the node sends
 each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after

@@ -1,4 +1,4 @@
-"""The state machine that holds a storage node's keys and handles mints, merges and fetches.
+"""The state machine that holds a storage node's keys, and handles writes, merges and reads.
 
 A write changes the data in memory at once and is then queued for the log. Any message that contains
 the change waits until the change is logged. If an append fails, its changes and all later ones are
@@ -114,7 +114,7 @@ class Replica:
 
     @property
     def in_doubt(self) -> frozenset[int]:
-        """The doubted partitions among those that this node owns."""
+        """The partitions that this node owns, but in which it may lack acknowledged writes."""
         return self.doubted & self.owned
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -124,7 +124,7 @@ class Replica:
         self.dots.begin(incarnation)
 
     def on_mint(self, to: ReplyTo, message: Mint, now_ms: int) -> list[Effect]:
-        """Mint a version for each key in `message` at wall time `now_ms`, and reply to `to`.
+        """Create a version for each key in `message` at wall time `now_ms`, and reply to `to`.
 
         Some keys may fail while the others succeed.
         """
@@ -207,7 +207,7 @@ class Replica:
         return [Renew()]
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the copies that this node keeps as a stand-in to those owners that are reachable."""
+        """Run hinted handoff: send the copies kept for other nodes to those that are reachable."""
         self.puts.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
         effects: list[Effect] = []
@@ -343,9 +343,9 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return effects that send the other owners the keys found to have an outdated duplicate.
+        """Send the other replicas each key in which this node has found an outdated duplicate put.
 
-        A retried put can be minted at two nodes, which gives it two versions. Once one of them is
+        A retried put can be applied at two nodes, which gives it two versions. Once one of them is
         overwritten, the other is an outdated duplicate, which every owner must hide from reads.
         """
         # Failed sends are not retried, because anti-entropy repairs these keys as well.

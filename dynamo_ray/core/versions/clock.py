@@ -27,7 +27,7 @@ WRITER_BYTES = NODE_BYTES + INCARNATION_BYTES + KEY_EPOCH_BYTES
 
 
 class Dot(NamedTuple):
-    """A write event: `writer` (30 bytes: node, incarnation, key epoch) and its `counter` (>= 1)."""
+    """The unique id of a write: a 30-byte `writer` id, and that writer's `counter` (>= 1)."""
 
     writer: bytes
     counter: int

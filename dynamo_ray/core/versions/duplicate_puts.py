@@ -1,4 +1,4 @@
-"""Makes a put that was minted at two nodes act as one write.
+"""Makes a retried put act as one write, even if two nodes each minted (created) a version of it.
 
 If an owner does not answer, the coordinator retries the put at another owner, and both may mint it.
 The put then has two versions with the same put id. When a client overwrites one of them, a mark in
@@ -53,7 +53,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the mark that records in a key's clock that a put may have been minted twice.
+    """Return a marker entry for a key's clock, which says that a put may have been applied twice.
 
     `put_id` is the id that the client sent, and `stored_id` is the hashed id in the put's versions.
     """
@@ -93,7 +93,7 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 def shown_puts(clock: Clock) -> set[bytes]:
     """Return the ids of the puts that reads must return although `clock` marks them as replaced.
 
-    If a put was minted twice and one of its versions was replaced, reads normally hide the other.
+    If a put was applied twice and one of its versions was replaced, reads normally hide the other.
     These puts are exempt, because the key would otherwise have no version left.
     """
     return _puts_with(_SHOWN, clock)
@@ -116,7 +116,7 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
 def hidden_puts(state: State) -> set[bytes]:
     """Return the ids of the puts whose versions in `state` are outdated duplicates.
 
-    A retried put can be minted twice, which gives it two versions. Once a later write has replaced
+    A retried put can be applied twice, which gives it two versions. Once a later write has replaced
     one of them, the other is outdated too, and reads must not return it.
     """
     replaced = replaced_puts(state.clock)
@@ -146,7 +146,7 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 def normalize_marks(state: bytes) -> bytes:
     """Return a freshly merged `state` without needless duplicate-put markers in its clock.
 
-    Marks record puts that may have been minted twice. The cleanup limits their number, and ensures
+    Markers record puts that may have been applied twice. This limits their number, and ensures
     that they do not hide all of the key's versions from reads.
     """
     before = decode(state)

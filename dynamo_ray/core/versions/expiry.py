@@ -1,7 +1,7 @@
 """Encoding of a value's time to live (TTL) as one integer, and its conversion to an expiry time.
 
     0                   the value never expires
-    up to TTL_MAX_MS    a duration in ms, counted from the wall time at the minting node
+    up to TTL_MAX_MS    a duration in ms, counted from the wall time at the writing node
     above TTL_MAX_MS    TTL_MAX_MS plus an absolute expiry time
     KEEP_TTL            (exact keys only) keep the remaining lifetime of the replaced value
 
@@ -25,7 +25,7 @@ def absolute_ttl(expiry_ms: int) -> int:
 
 
 def expiry_of(ttl_ms: int, now_ms: int) -> int:
-    """Return the expiry time (Unix ms) of a version minted at `now_ms`, or 0 if it has no TTL."""
+    """Return the expiry time (Unix ms) of a version written at `now_ms`, or 0 if it has no TTL."""
     if ttl_ms > TTL_MAX_MS:
         return ttl_ms - TTL_MAX_MS
     return now_ms + ttl_ms if ttl_ms else 0

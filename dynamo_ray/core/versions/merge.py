@@ -4,7 +4,7 @@ A version survives if both copies hold it, or if one holds it and the other's cl
 The merged clock covers both clocks. Wall times play no part. See the rule one-merge in
 docs/internals/invariants.md.
 
-A retried put may be minted at two nodes, which gives it two versions. If one of them has been
+A retried put may be applied at two nodes, which gives it two versions. If one of them has been
 overwritten, the merge marks the put in the clock, so that reads do not return the other one either
 (versions/duplicate_puts.py).
 """

@@ -118,7 +118,7 @@ def _mint_by_merge(
 
 
 def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
-    """Return the context to send to the client for a retried put that was already minted as `dot`.
+    """Return the client's new context for a retried put that was already applied as `dot`.
 
     `context` is the put's own context, if it had one, and `state` is the key's current state.
     """
@@ -135,7 +135,7 @@ def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes
 
 
 def own_dot(state: bytes | None, node_and_incarnation: bytes) -> Dot | None:
-    """Return the latest dot in `state` that the given node incarnation minted, or None."""
+    """Return the latest dot in `state` that the given node incarnation assigned, or None."""
     if state is None or node_and_incarnation not in clock_of(state):
         return None
     if is_simple(state):

@@ -1,4 +1,4 @@
-"""The state with which a restore overwrites a key.
+"""Builds the state that overwrites a key's current values with those from a backup.
 
 A backup's own versions cannot do that, because later writes have replaced them: every merge would
 drop them again. So their values get new dots, under a clock that covers everything that was read.

@@ -1,6 +1,6 @@
 """Editing of an encoded state without decoding its versions, for keys with many siblings.
 
-A merge or mint usually changes only one or two siblings. So the state is split into its clock and
+A merge or put usually changes only one or two siblings. So the state is split into its clock and
 one byte string (a *piece*) per version, and the pieces are compared and joined as bytes. Each piece
 starts with its dot, so sorting the pieces gives the order in which a state stores its versions.
 """
@@ -92,7 +92,7 @@ def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
 
 
 def with_sibling(state: bytes, delta: bytes) -> bytes | None:
-    """Return `state` with the version in `delta` added as a new sibling.
+    """Return `state` with the only version of the state `delta` added as a new sibling.
 
     This is a shortcut for the most common merge. Return None if a full merge is needed.
     """

@@ -70,7 +70,7 @@ PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PUR
 class Version(NamedTuple):
     """A version of a key: a value, a tombstone, or the hash that remains of an expired value.
 
-    `wall_ms` is the wall time at the minting node, which merges ignore. `expiry_ms` is the absolute
+    `wall_ms` is the wall time at the writing node, which merges ignore. `expiry_ms` is the absolute
     expiry time, or 0 for never. `put_id` identifies the put, so that retries can be recognised.
     """
 
@@ -244,7 +244,7 @@ def versions_of(state: bytes) -> list[bytes]:
 
 
 def value_hash(payload: bytes) -> bytes:
-    """Return the hash that stands for a value in a purged version."""
+    """Return the hash that a version keeps in place of its value once that has expired."""
     return blake2b(payload, digest_size=HASH_BYTES).digest()
 
 

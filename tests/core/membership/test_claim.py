@@ -54,7 +54,7 @@ def test_layout_of_three_equal_zones_has_three_owner_sets() -> None:
     assert [row[0] for row in rows] == list(range(9))
 
 
-def test_node_is_first_owner_of_one_contiguous_partition_block() -> None:
+def test_node_heads_the_preference_lists_of_one_contiguous_block_of_partitions() -> None:
     rows = initial_layout(nodes_in(*"aaaaa"), [ONE] * 5, 25, 3)
     assert list(dict.fromkeys(rows)) == [(0, 1, 3), (1, 2, 4), (2, 3, 0), (3, 4, 1), (4, 0, 2)]
     assert [row[0] for row in rows] == [node for node in range(5) for _ in range(5)]
@@ -145,7 +145,7 @@ arcs = st.lists(
 
 @pytest.mark.extended
 @given(arcs, st.lists(st.integers(-4, 8).map(lambda n: Fraction(n, 2)), min_size=4, max_size=4))
-def test_slot_distribution_is_as_even_as_brute_force_finds(
+def test_replica_distribution_is_as_even_as_brute_force_finds(
     given_arcs: list[tuple[int, tuple[int, ...]]], due: list[Fraction]
 ) -> None:
     """Compare the result with a brute-force search over all assignments."""
@@ -194,7 +194,7 @@ def test_layouts_are_those_of_earlier_releases() -> None:
     ("zones", "digest"),
     [("a", "567c97c4708bb63f"), ("abc", "d909db5a7c4a0236"), ("aaabbc", "9b137321f205b485")],
 )
-def test_large_layout_is_that_of_earlier_releases_and_takes_few_calls_per_node(
+def test_large_layout_matches_earlier_releases_and_needs_few_function_calls_per_node(
     zones: str, digest: str
 ) -> None:
     with Profile() as profile:

@@ -23,12 +23,12 @@ def ring_of(members: tuple[Member, ...], *rows: tuple[int, ...]) -> Ring:
     return Ring(len(rows), len(rows[0]), members, slots)
 
 
-def test_a_shared_machine_and_a_shared_zone_are_told_apart() -> None:
+def test_replicas_sharing_a_machine_are_reported_separately_from_those_sharing_a_zone() -> None:
     members = members_at("a1", "a1", "a2", "b1", "c1")
     assert crowding(ring_of(members, (1, 4, 5), (1, 2, 4), (1, 3, 4))) == ((1,), (2,))
 
 
-def test_sharing_is_not_reported_if_there_is_no_other_place() -> None:
+def test_replicas_sharing_a_machine_are_not_reported_if_no_other_machine_is_usable() -> None:
     assert crowding(ring_of(members_at("a1", "a1", "b1"), (1, 2, 3))) == ((), ())
     *members, drained = members_at("a1", "a1", "b1", "c1")
     assert crowding(ring_of((*members, drained), (1, 2, 3))) == ((0,), ())
@@ -36,7 +36,7 @@ def test_sharing_is_not_reported_if_there_is_no_other_place() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_planner_leaves_nothing_to_report(seed: int) -> None:
+def test_new_and_rebalanced_rings_spread_replicas_as_widely_as_possible(seed: int) -> None:
     rng = random.Random(seed)
     places = [
         rng.choice("abc"[: 1 + seed % 3]) + rng.choice("12") for _ in range(rng.randint(4, 8))

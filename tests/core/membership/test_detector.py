@@ -105,7 +105,7 @@ def test_observer_suspects_no_node_because_of_its_own_pause() -> None:
     assert ticks(detector, 56, 60) == {A, B}
 
 
-def test_observer_suspects_only_closed_connection_after_own_pause() -> None:
+def test_after_its_own_pause_the_detector_suspects_only_nodes_whose_connection_closed() -> None:
     """After a pause, socket events are handled before the tick that detects the pause."""
     detector = watching(A, B)
     assert detector.on_down(A, 5.0) == {A}

@@ -128,7 +128,7 @@ def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_r
 
 
 @pytest.mark.parametrize("chosen", ["n6", "n50"])
-def test_returning_machine_does_not_get_the_name_of_its_kept_directory(chosen):
+def test_new_node_on_a_returning_machine_never_reuses_an_earlier_node_name(chosen):
     model = Model()
     model.add("m5")
     model.perform(StartNode(Member(b"operator", chosen, "z0", 1.0, "m5")))
@@ -161,7 +161,7 @@ def test_outage_of_the_ray_head_does_not_count_as_downtime_of_a_machine():
         ({"version": "other"}, "different releases"),
     ],
 )
-def test_one_other_owner_can_hold_a_replacement_back(report, reason):
+def test_lost_node_is_not_replaced_while_the_status_of_another_replica_forbids_it(report, reason):
     model = Model()
     del model.machines["m4"]
     model.reports["n1"] = report
@@ -195,7 +195,7 @@ def test_nothing_is_replaced_while_w_machines_are_missing():
     assert not model.placement.view.removals and "only copies" in model.waiting
 
 
-def test_new_machine_does_not_make_up_for_a_zone_of_several_machines():
+def test_nodes_of_a_lost_zone_are_not_replaced_although_one_new_machine_joins_it():
     model = Model(8, zones=4, w=3)
     del model.machines["m4"], model.machines["m8"]
     model.add("m9")
@@ -203,7 +203,7 @@ def test_new_machine_does_not_make_up_for_a_zone_of_several_machines():
     assert not model.placement.view.removals and "all of zone z0" in model.waiting
 
 
-def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_complete():
+def test_new_leader_finishes_a_node_replacement_once_the_other_replicas_are_complete():
     model = Model(3)
     del model.machines["m3"]
     model.add("m4")
@@ -243,7 +243,7 @@ def test_node_that_returns_before_its_replacement_is_published_is_emptied_first(
     assert isinstance(unsent, Publish) and unsent.view.removals == model.placement.view.removals
 
 
-def test_decided_replacement_waits_while_the_node_is_heard_or_its_machine_is_back():
+def test_node_replacement_waits_while_peers_still_hear_the_old_node_or_its_machine_is_back():
     model, _ = decided_but_unsent()
     model.reports["n1"] = {"suspected": {}}
     assert model.decide() == [] and "have not missed it" in model.waiting
@@ -286,7 +286,7 @@ def test_drain_does_not_wait_for_the_transfers_of_other_partitions():
     assert "n1" not in model.nodes and not model.follower.journal.has_work
 
 
-def test_leader_that_hears_only_a_minority_stops_writing():
+def test_leader_that_reaches_only_a_minority_of_nodes_records_no_decisions():
     model = Model()
     model.reports = {name: {"state": "down"} for name in ("n2", "n3")}
     del model.machines["m4"]
@@ -296,7 +296,7 @@ def test_leader_that_hears_only_a_minority_stops_writing():
 
 
 @pytest.mark.parametrize("report", [{"hints": {"n1": 1}}, {"strays": 1}, {"owned": 1}])
-def test_drained_node_stays_while_it_holds_a_copy(report):
+def test_drained_node_is_not_removed_while_it_holds_data(report):
     model = Model()
     model.draining, model.reports["n4"] = {"m4"}, report
     model.run()
@@ -338,7 +338,7 @@ def test_machine_that_is_lost_during_its_drain_is_replaced():
     assert model.nodes == "n1 n2 n3"
 
 
-def test_operators_drain_and_removal_are_respected():
+def test_nodes_drained_or_removed_by_an_operator_are_not_restored_automatically():
     model = Model()
     model.run(ROUND_S)
     model.perform(SetWeight("n4", 0.0))
@@ -363,7 +363,7 @@ def test_new_machine_gets_a_node_for_each_core_if_the_cluster_was_created_so():
     assert model.nodes == "n1 n2 n3 n4 n5"
 
 
-def test_node_that_never_started_is_given_up_with_its_machine():
+def test_pending_new_node_is_abandoned_if_its_machine_disappears():
     model = Model(3)
     model.add("m4")
     assert model.decide() == model.decide() != []
@@ -427,7 +427,7 @@ def test_temporary_node_that_does_not_start_is_tried_on_another_machine(working)
     assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
 
 
-def test_only_a_few_temporary_nodes_are_tried():
+def test_at_most_three_temporary_replacement_nodes_are_tried_if_none_starts():
     model = Model(8)
     del model.machines["m8"]
     model.broken = {*model.machines}
@@ -449,7 +449,7 @@ def test_temporary_node_is_removed_although_the_journal_is_lost(rounds):
     assert model.nodes == "n1 n2 n3"
 
 
-def test_new_node_is_filled_and_a_drained_one_reported_although_the_journal_is_lost():
+def test_after_loss_of_the_journal_a_new_node_still_gets_data_and_a_drained_node_is_reported():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

@@ -73,7 +73,7 @@ def test_renamed_node_keeps_its_identity_but_a_coordinator_does_not() -> None:
 # Slots, transfer requests and ends.
 
 
-def test_slot_owner_of_the_later_generation_wins() -> None:
+def test_replica_owner_of_the_later_generation_wins() -> None:
     old, new = View(slots={7: Slot(1, B)}), View(slots={7: Slot(2, A)})
     assert merge_views(old, new) == merge_views(new, old) == new
     assert new.generation(7) == 2 and new.generation(8) == 0
@@ -192,7 +192,7 @@ def test_malformed_membership_record_is_refused(bad: Any) -> None:
         ([], [], None),
     ],
 )
-def test_malformed_slot_transfer_request_or_removal_is_refused(
+def test_malformed_replica_transfer_request_or_removal_is_refused(
     slots: Any, transfer_requests: Any, removals: Any
 ) -> None:
     with pytest.raises((ValueError, TypeError)):

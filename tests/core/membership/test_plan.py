@@ -75,7 +75,7 @@ def test_rebalancing_after_a_join_makes_exactly_the_planned_moves(n: int, zones:
 
 
 @pytest.mark.parametrize("nodes", [4, 5, 8])
-def test_removed_node_gives_away_all_slots_and_little_else_moves(nodes: int) -> None:
+def test_removed_node_gives_away_all_replicas_and_little_else_moves(nodes: int) -> None:
     made = plan(ring(nodes), remove=["n2"])
     due, left = made.copies()[member(2).node]
     given = sum(move.source == member(2).node for move in made.moves)

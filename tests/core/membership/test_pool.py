@@ -91,7 +91,7 @@ def test_coordinator_that_starts_after_its_departure_serves_again() -> None:
 
 
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
-def test_coordinator_overrides_the_departure_of_an_earlier_run(
+def test_restarted_coordinator_refutes_the_record_that_says_it_has_left(
     clock_ms: int, chance: bytes
 ) -> None:
     own = record("c1", NOW_MS - 3)

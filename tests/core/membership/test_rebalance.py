@@ -33,17 +33,17 @@ def changed(before: list[Row], after: list[Row]) -> int:
     return sum(old != new for old, new in slots)
 
 
-def test_free_slot_goes_to_the_node_with_the_fewest_slots() -> None:
+def test_unassigned_replica_goes_to_the_node_with_the_fewest_replicas() -> None:
     rows = [(0, 1), (1, 2), (HOLE, 0), (1, 2)]
     assert rebalance_slots(rows, nodes_in("aaa"), [ONE] * 3)[2] == (2, 0)
 
 
-def test_free_slot_goes_to_a_zone_without_a_copy() -> None:
+def test_unassigned_replica_goes_to_a_zone_without_a_copy() -> None:
     rows = [(0, HOLE), (1, 2), (2, 1), (1, 2)]
     assert rebalance_slots(rows, nodes_in("aab"), [ONE] * 3)[0] == (0, 2)
 
 
-def test_owners_keep_their_copy_numbers() -> None:
+def test_rebalancing_keeps_the_positions_of_existing_owners_in_the_preference_list() -> None:
     before = [(0, 1, 2), (2, 0, 1), (1, HOLE, 2)]
     after = rebalance_slots(before, nodes_in("aaa"), [ONE] * 3)
     assert after == [(0, 1, 2), (2, 0, 1), (1, 0, 2)]
@@ -57,7 +57,7 @@ def test_new_node_gets_first_second_and_third_copies_evenly() -> None:
     assert max(got) - min(got) <= 2
 
 
-def test_chain_of_moves_balances_slots_if_no_single_move_can() -> None:
+def test_chain_of_moves_balances_replicas_if_no_single_move_can() -> None:
     """A node doubles its weight, but no node with spare slots owns a partition that it lacks."""
     paths = nodes_in("aaaaa")
     before = initial_layout(paths, [ONE] * 5, 64, 3)
@@ -137,7 +137,9 @@ def test_balanced_layout_with_many_owner_lists_and_uneven_first_owners_is_not_ch
 @pytest.mark.extended
 @pytest.mark.parametrize("zones", ["a", "abc"])
 @pytest.mark.parametrize("size", [128, 255, 257])
-def test_plan_for_256_nodes_is_even_and_takes_few_calls_per_slot(zones: str, size: int) -> None:
+def test_rebalancing_256_nodes_is_even_and_needs_few_function_calls_per_replica(
+    zones: str, size: int
+) -> None:
     before = claim(machines(size, zones), 2048)
     with Profile() as profile:
         after = reclaim(before, machines(256, zones))
@@ -146,7 +148,9 @@ def test_plan_for_256_nodes_is_even_and_takes_few_calls_per_slot(zones: str, siz
 
 
 @pytest.mark.parametrize("seed", [846, 1093, 1464])  # in which a node returns to a partition
-def test_owner_that_stays_in_a_partition_keeps_its_slot(seed: int) -> None:
+def test_remaining_owner_of_a_partition_keeps_its_position_in_the_preference_list(
+    seed: int,
+) -> None:
     """A move to a node that still owns the partition would be cancelled."""
     rng = Random(seed)
     before = [tuple(rng.sample(range(HOLE, 6), 3)) for _ in range(30)]

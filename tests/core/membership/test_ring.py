@@ -99,7 +99,7 @@ A, B, C, D = (Member(bytes([i]) * 8, f"n{i}") for i in (1, 2, 3, 4))
 SMALL = Ring(3, 2, (A, B, C), (A.node, B.node, B.node, C.node, A.node, B.node))
 
 
-def test_owners_of_a_partition_are_read_from_its_slots() -> None:
+def test_owners_of_a_partition_are_read_from_the_flat_list_of_replica_owners() -> None:
     assert [SMALL.owners(p) for p in range(3)] == [
         (A.node, B.node),
         (B.node, C.node),
@@ -118,12 +118,12 @@ def test_a_preference_list_goes_clockwise_from_the_first_owner() -> None:
         assert order == (*ring.owners(partition), *spares)
 
 
-def test_partitions_with_the_same_owners_share_a_route_key() -> None:
+def test_partitions_with_the_same_owners_share_a_preference_list() -> None:
     assert [SMALL.route_key(p) for p in range(3)] == [0, 1, 0]
     assert SMALL.preferences == ((A.node, B.node, C.node), (B.node, C.node, A.node))
 
 
-def test_stand_ins_come_from_other_zones_first_then_other_machines() -> None:
+def test_fallback_replicas_come_from_other_zones_first_then_other_machines() -> None:
     def at(i: int, zone: str, machine: str) -> Member:
         return Member(bytes([i]) * 8, "", zone, machine=machine)
 
@@ -170,7 +170,7 @@ def test_a_node_id_has_eight_bytes() -> None:
         Member(b"n1", "n1")
 
 
-def test_the_epoch_of_a_small_ring_never_changes() -> None:
+def test_digest_of_a_sample_ring_is_stable_across_releases() -> None:
     assert SMALL.epoch.hex() == "fad5af7cbd684f31"
 
 
@@ -186,12 +186,12 @@ def test_the_epoch_of_a_small_ring_never_changes() -> None:
         replace(SMALL, partitions=2, copies=3, slots=(A.node, B.node, C.node) * 2),
     ],
 )
-def test_epoch_changes_with_everything_that_decides_owners(other: Ring) -> None:
+def test_ring_digest_changes_with_everything_that_decides_owners(other: Ring) -> None:
     assert other.epoch != SMALL.epoch
     assert len(other.epoch) == 8
 
 
-def test_epoch_ignores_names_and_number_types_of_weights() -> None:
+def test_ring_digest_ignores_node_names_and_number_types_of_weights() -> None:
     same = replace(SMALL, members=(A, B, replace(C, name="renamed", weight=1.0)))
     assert same.epoch == SMALL.epoch
 
@@ -234,7 +234,7 @@ def firsts_of(ring: Ring) -> Counter[bytes]:
 
 
 @pytest.mark.parametrize("size", [*range(3, 14), 20, 30, 50])
-def test_equal_nodes_get_equal_shares_with_few_routes(size: int) -> None:
+def test_equal_nodes_get_equal_shares_with_few_distinct_preference_lists(size: int) -> None:
     ring = claim([member(n) for n in range(size)])
     assert {abs(n - Fraction(768, size)) < 1 for n in slots_of(ring).values()} == {True}
     assert {abs(n - Fraction(256, size)) < 1 for n in firsts_of(ring).values()} == {True}
@@ -249,7 +249,7 @@ def test_load_is_balanced_better_than_in_figure_8_of_the_paper() -> None:
 
 
 @pytest.mark.parametrize("size", [5, 10, 30])
-def test_the_partitions_of_a_dead_node_find_different_stand_ins(size: int) -> None:
+def test_the_partitions_of_a_dead_node_find_different_fallback_replicas(size: int) -> None:
     ring = claim([member(n) for n in range(size)])
     for dead in ring.members:
         mine = [p for p in range(256) if dead.node in ring.owners(p)]
@@ -264,7 +264,7 @@ def test_initial_ring_with_fewer_nodes_than_copies_is_refused() -> None:
         claim([member(1), member(2), member(3, weight=0)])
 
 
-def test_a_node_of_weight_0_owns_nothing_and_may_stand_in() -> None:
+def test_node_of_weight_0_owns_nothing_but_may_be_a_fallback_replica() -> None:
     ring = claim([member(0, weight=0), *(member(n) for n in range(1, 5))])
     assert slots_of(ring)[member(0).node] == 0
     assert all(member(0).node in ring.preference(p) for p in range(256))
@@ -322,7 +322,7 @@ def check_spread(ring: Ring) -> None:
 @pytest.mark.extended
 @given(clusters(zoned=False), sizes)
 @costly
-def test_slots_and_first_copies_follow_the_weights_without_zones(
+def test_replica_counts_and_first_owner_counts_follow_node_weights_without_zones(
     cluster: list[Member], size: tuple[int, int]
 ) -> None:
     ring = claim(cluster, *size)
@@ -374,7 +374,7 @@ def test_joining_node_takes_its_share_and_little_else_moves(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [4, 5, 7, 9, 12, 20])
-def test_a_node_that_leaves_gives_its_slots_to_all_others(size: int) -> None:
+def test_replicas_of_a_leaving_node_are_spread_evenly_over_the_remaining_nodes(size: int) -> None:
     before = claim([member(n) for n in range(size)])
     after = reclaim(before, [member(n) for n in range(1, size)])
     assert all(abs(n - 768 / (size - 1)) < 1 for n in slots_of(after).values())
@@ -382,7 +382,7 @@ def test_a_node_that_leaves_gives_its_slots_to_all_others(size: int) -> None:
     assert len(kept) <= 30
 
 
-def test_replacement_of_a_node_moves_only_that_nodes_slots() -> None:
+def test_replacement_of_a_node_moves_only_that_nodes_replicas() -> None:
     before = claim([member(n) for n in range(6)])
     after = reclaim(before, [member(n) for n in range(1, 7)])
     assert set(moves(before, after)) == {(member(0).node, member(6).node)}
@@ -415,7 +415,7 @@ def test_any_change_keeps_owners_distinct_and_spread(
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_any_change_leaves_each_node_within_one_slot_of_its_share(seed: int) -> None:
+def test_any_change_leaves_each_node_within_one_replica_of_its_share(seed: int) -> None:
     """Uses fixed seeds, not Hypothesis, because some zone layouts allow no perfect balance."""
     rng = random.Random(seed)
     zones, weights = rng.choice([1, 1, 2, 3, 4]), rng.choice([[1], [1, 1, 1, 2, 0.5, 3.7]])

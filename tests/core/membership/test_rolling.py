@@ -102,7 +102,7 @@ def test_node_may_restart_if_it_alone_makes_the_cluster_unhealthy(
     assert sole_blocker(described, moving, ["n2"]) == ""
 
 
-def test_nodes_with_another_or_no_tls_mode_are_found() -> None:
+def test_nodes_with_a_different_tls_mode_or_without_tls_support_are_listed() -> None:
     found = [replace(node(f"n{i}", runs), encrypt="/tls" * (i > 2)) for i, runs in RUNS.items()]
     assert with_other_tls(found, "/tls") == {"n1", "n2"}
     assert with_other_tls(found, "") == {"n3", "n4", "n5"}
@@ -117,7 +117,7 @@ def counting(pid: int, **ends: int) -> dict[str, Any]:
     return {"pid": pid, "metrics": {"dynamo_operations_total": rows}}
 
 
-def test_failures_count_only_coordinators_that_ran_all_the_time() -> None:
+def test_count_of_failed_operations_ignores_coordinators_that_restarted() -> None:
     before = {"c1": counting(1, ok=9, failed=3), "c2": counting(2, ok=9), "n1": {"pid": 3}}
     after = {"c1": counting(1, ok=99, failed=4, unknown=2), "c2": counting(9, failed=7)}
     assert failures(before, after) == 3

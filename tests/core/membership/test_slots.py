@@ -74,7 +74,7 @@ def test_transfer_request_alone_keeps_the_same_ring_object() -> None:
     assert requested is not FOUNDED and requested.ring is RING
 
 
-def test_zone_and_weight_of_a_founder_come_from_its_own_record() -> None:
+def test_membership_record_overrides_the_zone_and_weight_in_the_cluster_config() -> None:
     ring = knowing(View().with_records([record("a", zone="z", weight=0.0)])).ring
     assert Member(A, "a", "z", 0.0) in ring.members and ring.slots == RING.slots
 
@@ -82,7 +82,7 @@ def test_zone_and_weight_of_a_founder_come_from_its_own_record() -> None:
 # Ownership.
 
 
-def test_slot_belongs_to_the_node_that_it_was_given_to() -> None:
+def test_replica_belongs_to_the_node_that_it_was_given_to() -> None:
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(1, E)})))
     assert found.ring.slots[slot] == E
@@ -92,23 +92,23 @@ def test_slot_belongs_to_the_node_that_it_was_given_to() -> None:
     assert slot // 3 in found.owned(E) and slot // 3 not in found.owned(A)
 
 
-def test_replaced_node_leaves_its_slots_to_its_replacement() -> None:
+def test_replaced_node_leaves_its_replicas_to_its_replacement() -> None:
     ring = knowing(merge_views(joined(), View(removals={A: E}))).ring
     assert ring.slots == tuple(E if owner == A else owner for owner in RING.slots)
     assert A not in {member.node for member in ring.members}
 
 
-def test_slots_follow_a_chain_of_replacements() -> None:
+def test_replicas_follow_a_chain_of_replacements() -> None:
     ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: F}))).ring
     assert ring.slots == tuple(F if owner == A else owner for owner in RING.slots)
 
 
-def test_slots_of_nodes_that_replace_each_other_go_to_other_nodes() -> None:
+def test_replicas_of_nodes_that_replace_each_other_go_to_other_nodes() -> None:
     ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: A}))).ring
     assert not {A, E} & set(ring.slots)
 
 
-def test_only_slots_of_a_removed_node_get_another_owner() -> None:
+def test_only_replicas_of_a_removed_node_get_another_owner() -> None:
     ring = knowing(merge_views(joined("ef"), View(removals={C: NOBODY}))).ring
     for slot, (before, after) in enumerate(zip(RING.slots, ring.slots, strict=True)):
         others = RING.owners(slot // RING.copies)
@@ -164,7 +164,7 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
 # Transfer requests.
 
 
-def test_transfer_request_is_listed_for_the_slots_owner() -> None:
+def test_transfer_request_is_listed_for_the_replicas_owner() -> None:
     slot = slot_of(A)
     transfer_request = TransferRequest(0, b"1", E)
     found = knowing(merge_views(joined(), View(transfer_requests={slot: transfer_request})))
@@ -174,7 +174,7 @@ def test_transfer_request_is_listed_for_the_slots_owner() -> None:
     assert not found.is_requested((slot // 3 + 1) % 8, E)
 
 
-def test_transfer_request_is_void_once_the_slot_has_changed_hands() -> None:
+def test_transfer_request_is_void_once_the_replica_has_changed_hands() -> None:
     """The request was planned for the old owner, so any change of owner invalidates it."""
     slot = slot_of(A)
     requested = knowing(
@@ -208,7 +208,7 @@ def test_transfer_to_an_absent_node_or_present_owner_is_not_begun() -> None:
     )
 
 
-def test_transfer_request_for_a_missing_slot_is_ignored() -> None:
+def test_transfer_request_for_a_missing_replica_is_ignored() -> None:
     assert (
         knowing(
             merge_views(joined(), View(transfer_requests={SLOTS: TransferRequest(0, b"1", E)}))
@@ -217,14 +217,14 @@ def test_transfer_request_for_a_missing_slot_is_ignored() -> None:
     )
 
 
-def test_transfer_request_carries_the_slots_current_generation() -> None:
+def test_transfer_request_carries_the_replicas_current_generation() -> None:
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(4, B)})))
     view = found.with_transfer_requests([(slot, E)], b"stamp")
     assert view.transfer_requests == {slot: TransferRequest(4, b"stamp", E)}
 
 
-def test_transfer_request_to_the_owner_itself_cancels_the_earlier_one() -> None:
+def test_request_to_transfer_a_replica_to_its_current_owner_cancels_the_pending_transfer() -> None:
     slot = slot_of(A)
     found = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(0, b"1", E)}))
@@ -238,7 +238,7 @@ def test_transfer_request_to_the_owner_itself_cancels_the_earlier_one() -> None:
     assert done.cancellations(A) == {} and done.ring is back.ring
 
 
-def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
+def test_request_to_transfer_to_a_removed_node_or_co_owner_cancels_the_pending_transfer() -> None:
     """Otherwise, the first target's promise to keep the slot would block other transfers."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
@@ -257,7 +257,7 @@ def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
 # Inherited slots.
 
 
-def test_replacement_claims_its_slots_with_a_higher_generation() -> None:
+def test_replacement_claims_its_replicas_with_a_higher_generation() -> None:
     removals = merge_views(joined("ef"), View(removals={A: E}))
     slot = slot_of(A)
     found = knowing(merge_views(removals, View(slots={slot: Slot(3, A)})))
@@ -274,14 +274,14 @@ def test_replacement_claims_its_slots_with_a_higher_generation() -> None:
     assert second == {at: Slot(2 * GENERATION_JUMP, F) for at in due}
 
 
-def test_slot_given_away_before_a_replacement_is_not_inherited() -> None:
+def test_replica_given_away_before_a_replacement_is_not_inherited() -> None:
     slot = slot_of(A)
     given = View(slots={slot: Slot(1, F)})
     found = knowing(merge_views(joined("ef"), View(removals={A: E}))).learn(given)
     assert found.ring.slots[slot] == F and slot not in found.inherited(E)
 
 
-def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
+def test_replica_assigned_to_a_not_yet_known_node_is_held_by_another_only_provisionally() -> None:
     """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("e"), View(removals={B: E}, slots={slot: Slot(1, F)})))
@@ -295,7 +295,7 @@ def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
 
 
 @given(st.permutations([(1, F), (5, F), (GENERATION_JUMP, E), (GENERATION_JUMP, D)]))
-def test_conflicting_claims_to_a_slot_resolve_alike_in_any_order(
+def test_conflicting_claims_to_a_replica_resolve_alike_in_any_order(
     said: list[tuple[int, bytes]],
 ) -> None:
     """Several nodes claim one slot, for example two replacements of the same replaced node."""
@@ -306,7 +306,7 @@ def test_conflicting_claims_to_a_slot_resolve_alike_in_any_order(
     assert found.view.slots[slot] == Slot(GENERATION_JUMP, max(D, E))
 
 
-def test_nodes_that_get_slots_of_a_removed_node_claim_them() -> None:
+def test_nodes_that_get_replicas_of_a_removed_node_claim_them() -> None:
     found = knowing(View(removals={A: NOBODY}))
     due = [found.inherited(node) for node in (B, C, D)]
     assert sorted(slot for of in due for slot in of) == [

@@ -55,7 +55,7 @@ class Counted:
 
 
 @pytest.mark.parametrize(("lost", "most"), [(0, 0), (1, 3), (30, 3)])
-def test_put_looks_at_few_spares_even_if_a_zone_is_lost(lost, most):
+def test_put_examines_few_fallback_nodes_even_if_a_zone_is_lost(lost, most):
     rng = Random(1)
     members = [Member(rng.randbytes(8), f"n{i}", f"z{i // 30}", 1, f"m{i}") for i in range(90)]
     for route in routes(claim(members), frozenset(one.node for one in members[:lost])):

@@ -44,7 +44,7 @@ def any_state(rng: random.Random) -> bytes:
 
 
 @pytest.mark.extended
-def test_the_count_is_that_of_the_keys_in_which_a_read_finds_a_value(new_map: Any) -> None:
+def test_live_key_count_equals_the_number_of_keys_that_a_read_finds(new_map: Any) -> None:
     rng, maps = random.Random(1), [new_map() for _ in range(8)]
     counter = Census(maps, scan_states)
     for step in range(1500):
@@ -110,7 +110,7 @@ def test_native_table_tolerates_truncated_states() -> None:
     assert (table.tombstones, table.expiring) == (0, 0)
 
 
-def test_only_registers_with_a_value_count(new_map: Any) -> None:
+def test_live_key_count_includes_only_paxos_registers_with_a_value(new_map: Any) -> None:
     contents = [Content(b"", 1).to_bytes(), Content(None, 2).to_bytes(), b""]
     registers = new_map()
     registers.update({b"%d" % i: encode_register(b"p", b"a", x) for i, x in enumerate(contents)})

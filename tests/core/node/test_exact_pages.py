@@ -67,7 +67,7 @@ def test_page_has_version_and_size_of_registers_but_no_values() -> None:
     ]
 
 
-def test_page_of_an_owner_that_may_lack_votes_is_not_complete() -> None:
+def test_key_listing_is_flagged_incomplete_if_the_node_may_have_lost_paxos_state() -> None:
     assert not reply_of(page(owner(unsure=(0,)), None, Copy(0, b""))).complete
 
 

@@ -76,7 +76,7 @@ def test_expired_request_is_refused_and_changes_nothing(message: Any) -> None:
 
 
 @pytest.mark.parametrize("expires_ms", [0, NOW + 12_001])
-def test_mint_without_a_plausible_expiry_time_is_refused(expires_ms: int) -> None:
+def test_write_without_a_plausible_deadline_is_refused(expires_ms: int) -> None:
     at = node()
     assert code_of(ask(at, mint(b"k", b"v"), expires_ms)) == Code.EXPIRED
     assert at.replica.maps == [{}, {}]
@@ -92,7 +92,9 @@ def test_message_that_is_not_a_request_is_refused() -> None:
 
 
 @pytest.mark.parametrize("level", Durability)
-def test_answer_is_sent_after_the_step_of_its_durability_level(level: Durability) -> None:
+def test_write_is_acknowledged_after_apply_append_or_fsync_as_its_durability_requires(
+    level: Durability,
+) -> None:
     at = node(level.name)
     steps = {
         "change": ask(at, mint(b"k", b"v")),
@@ -136,7 +138,9 @@ def mixed(key: bytes = b"k") -> FastResults:
 
 
 @pytest.mark.parametrize("durability", ["memory", "written"])
-def test_fast_path_result_is_the_same_if_the_log_is_written_first(durability: str) -> None:
+def test_fast_path_gives_the_same_result_whether_its_log_record_is_queued_or_appended_directly(
+    durability: str,
+) -> None:
     first, ahead = node(durability), node(durability)
     for key in (b"k", b"l"):
         out = first.on_fast_path("co", mixed(key))
@@ -164,7 +168,7 @@ def test_fast_reads_are_answered_at_once_if_the_log_has_everything(durability: s
     assert at.ready_replies(READ) == b"read "
 
 
-def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
+def test_fast_path_appends_directly_only_if_no_earlier_record_or_reply_is_pending() -> None:
     assert node("synced").fast_log_record(mixed()) is None
     assert node().fast_log_record(READ) is None
     for at in (node("written"), node("memory")):
@@ -200,7 +204,7 @@ def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
         "a read at once",
     ],
 )
-def test_transfers_yield_to_requests_for_data(
+def test_reads_and_writes_mark_the_node_as_busy_so_that_transfers_slow_down(
     monkeypatch: pytest.MonkeyPatch, is_quiet: bool, ask_it: Callable[[Node], object]
 ) -> None:
     """This holds whether the fast path or the slow path answers the request."""
@@ -300,7 +304,7 @@ def test_failed_append_refuses_its_request_and_later_requests() -> None:
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
 
 
-def test_failed_append_that_may_remain_on_disk_ends_unknown() -> None:
+def test_failed_append_that_may_remain_on_disk_reports_an_unknown_outcome() -> None:
     at = node()
     ask(at, mint(b"k", b"v"))
     assert code_of(at.on_append_failed(cut_back=False)) == Code.UNKNOWN
@@ -316,7 +320,7 @@ def test_appended_write_survives_the_failure_of_the_next_append() -> None:
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
 
 
-def test_mint_after_a_failed_append_requires_a_new_incarnation() -> None:
+def test_write_after_a_failed_append_requires_a_new_incarnation() -> None:
     at = node()
     ask(at, mint(b"k", b"v"))
     at.on_append_failed()
@@ -415,7 +419,7 @@ def test_page_is_sent_only_after_its_keys_are_logged() -> None:
     assert answers(out) == [Merged(), Copied([b"k"], [HELD], COPY_KEYS, True)]
 
 
-def test_page_request_under_another_epoch_is_refused() -> None:
+def test_page_request_for_another_ring_version_is_refused() -> None:
     """A node that has given the partition away no longer has all that it acknowledged."""
     at, asked = node(), Copy(OWNED, b"")
     mine = at.on_request("co", asked, 0, NOW, WALL, at._ring.epoch_of(OWNED))
@@ -443,7 +447,7 @@ def test_a_page_is_bounded_in_bytes_and_says_that_more_follows() -> None:
     assert (list(page.keys), page.size) == ([b"a"], 1)
 
 
-def test_page_is_complete_only_if_its_partition_is_not_doubted() -> None:
+def test_page_is_complete_only_if_its_partition_has_lost_no_data() -> None:
     at = node("memory")
     assert answers(copy_of(at))[0].complete
     (foreign,) = answers(ask(at, Copy(FOREIGN, b""), 0))
@@ -452,7 +456,7 @@ def test_page_is_complete_only_if_its_partition_is_not_doubted() -> None:
     assert not answers(copy_of(at))[0].complete
 
 
-def test_answer_to_an_old_repair_does_not_complete_a_hint_delivery() -> None:
+def test_reply_to_an_unrelated_merge_does_not_confirm_a_hinted_handoff() -> None:
     """A ring change or the end of a transfer can leave an unrelated merge in flight."""
     at = node("memory")
     ask(at, merge_of(b"k", HELD, hint_for=B, partition=FOREIGN))

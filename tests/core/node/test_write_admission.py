@@ -58,7 +58,7 @@ def copy_of(key: bytes, value: bytes | None, **options: Any) -> Merge:
 # Full memory.
 
 
-def test_new_data_is_refused_with_numbers_if_memory_is_full() -> None:
+def test_full_node_refuses_new_data_and_reports_its_memory_usage_and_limit() -> None:
     at = holding(1.0)
     assert settled(at, ask(at, mint(b"new", b"v"))) == Refused(
         Code.NO_MEMORY, "a node is at its memory limit (1 MB used, limit 1 MB)"
@@ -91,7 +91,7 @@ def test_delete_in_a_batch_succeeds_although_new_data_is_refused() -> None:
     assert at.replica.maps[OWNED].keys() == {b"held"}
 
 
-def test_copies_from_other_nodes_are_taken_up_to_a_higher_bound() -> None:
+def test_full_node_accepts_replication_up_to_a_higher_memory_limit() -> None:
     """Repairs, moved copies and delivered hints are accepted, but new hinted copies are not."""
     at = holding(1.0)
     for durable in (True, False):
@@ -115,7 +115,7 @@ def test_memory_counts_as_full_until_a_little_room_is_free() -> None:
     assert not memory.is_full and not memory.is_critical, "a limit of 0 means no limit"
 
 
-def test_memory_use_includes_the_process_but_not_reusable_memory() -> None:
+def test_memory_usage_counts_process_growth_but_not_memory_freed_by_deletes() -> None:
     memory = MemoryUsage()
     memory.on_sample(100, 100, 1000)
     memory.on_sample(100, 300, 1000)
@@ -128,7 +128,7 @@ def test_memory_use_includes_the_process_but_not_reusable_memory() -> None:
     assert memory.used == 200, "the process has returned the memory"
 
 
-def test_memory_that_only_the_start_needed_does_not_count() -> None:
+def test_memory_needed_only_during_startup_does_not_count_as_used() -> None:
     """Otherwise, memory used only during recovery could make the node count as full."""
     memory = MemoryUsage()
     memory.on_sample(700, 1500, 1000)
@@ -166,7 +166,7 @@ def test_copies_from_other_nodes_may_use_half_of_the_disk_reserve() -> None:
     )
 
 
-def test_put_is_overloaded_while_a_snapshot_will_free_disk_space() -> None:
+def test_put_is_refused_as_overloaded_until_a_snapshot_frees_disk_space() -> None:
     passing = DiskSpace(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB)
     assert passing.wants_snapshot
     at = holding(space=passing)
@@ -201,7 +201,7 @@ def test_free_space_is_checked_more_often_as_it_runs_out() -> None:
     assert at.admission.recheck_bytes == 64 * 1024
 
 
-def test_snapshot_is_taken_while_those_of_all_nodes_still_fit() -> None:
+def test_nodes_sharing_a_disk_take_snapshots_while_there_is_room_for_all_of_them() -> None:
     """Three nodes on one disk of 250 MB each keep overwriting 10 MB of data."""
     held, log, snapshots = 10 * MIB, 0, 0
     for _ in range(1000):

@@ -10,7 +10,7 @@ ME, A, B = b"me", b"a", b"b"
 
 
 @pytest.mark.parametrize("removals", [{}, {ME: b""}, {ME: B}])
-def test_only_a_member_resumes_hinted_handoff(removals):
+def test_hinted_handoff_resumes_after_an_outage_only_if_the_sender_is_still_a_member(removals):
     contact = Contact(ME)
     assert contact.on_tick([A, B], frozenset([A])) == []
     assert contact.on_tick([B], frozenset()) == []
@@ -22,7 +22,7 @@ def test_only_a_member_resumes_hinted_handoff(removals):
     assert contact.on_tick([A, B], frozenset()) == []
 
 
-def test_nodes_that_have_left_are_forgotten():
+def test_removed_node_is_dropped_from_the_peers_whose_hinted_handoff_is_paused():
     contact = Contact(ME)
     contact.on_interrupted([A, B])
     contact.on_view(View(removals={A: b""}))

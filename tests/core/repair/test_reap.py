@@ -92,14 +92,14 @@ def test_reaper_skips_live_keys_and_tombstones_within_grace_time() -> None:
     assert "alive" not in asked
 
 
-def test_only_the_first_owner_of_a_partition_starts_a_reap() -> None:
+def test_only_the_first_owner_of_a_partition_starts_tombstone_removal() -> None:
     for other in (B, C):
         assert node(other, k=TOMBSTONE).on_tick(0, LATE, NOBODY) == []
     assert not questions(node(D, k=TOMBSTONE).on_tick(0, LATE, NOBODY))
 
 
 @pytest.mark.parametrize("away", [B, D], ids=["an owner", "any member"])
-def test_tombstone_is_not_reaped_while_any_member_is_away(away: bytes) -> None:
+def test_tombstone_is_not_garbage_collected_while_any_member_is_away(away: bytes) -> None:
     at = node(k=TOMBSTONE)
     assert at.on_tick(0, LATE, frozenset({away})) == []
     first = questions(at.on_tick(1, LATE, NOBODY))
@@ -131,7 +131,7 @@ def test_tombstone_stays_if_the_second_confirmation_is_denied() -> None:
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
-def test_answer_to_an_abandoned_confirm_does_not_count_for_the_next() -> None:
+def test_late_reply_to_an_abandoned_tombstone_confirmation_is_ignored() -> None:
     at = node(k=TOMBSTONE)
     first = questions(at.on_tick(0, LATE, NOBODY))
     at.on_tick(1, LATE, frozenset({D}))
@@ -163,13 +163,13 @@ def test_owner_agrees_to_remove_only_the_tombstone_that_it_holds() -> None:
     assert confirm(at, TOMBSTONE) == [False]
 
 
-def test_owner_with_a_hint_for_the_key_does_not_confirm() -> None:
+def test_owner_with_a_hint_for_the_key_does_not_agree_to_remove_its_tombstone() -> None:
     at = node(B, k=TOMBSTONE)
     at.replica.hints.add(C, b"k", 0, len(TOMBSTONE))
     assert confirm(at, TOMBSTONE) == [False]
 
 
-def test_member_that_is_no_owner_confirms_only_if_it_lacks_the_key() -> None:
+def test_non_owner_agrees_to_remove_a_tombstone_only_if_it_lacks_the_key() -> None:
     assert confirm(node(D), TOMBSTONE) == [True]
     at = node(D, k=TOMBSTONE)
     at.replica.hints.add(C, b"k", 0, len(TOMBSTONE))
@@ -183,7 +183,7 @@ def test_owner_does_not_confirm_a_tombstone_too_young_by_its_clock() -> None:
     assert reply.message.same == [False]
 
 
-def test_key_that_changes_during_the_last_confirmation_is_not_reaped() -> None:
+def test_key_that_changes_during_the_last_confirmation_is_not_garbage_collected() -> None:
     """The key changes at the reaping node, while the others still hold the confirmed state."""
     live = version(dot("a", 5), b"v")
     held = state(live, also_seen=[dot("b", 1)])
@@ -223,7 +223,7 @@ def test_key_changed_since_its_confirmation_is_not_removed() -> None:
     assert at.replica.maps[0] == {b"k": newer}
 
 
-def test_reap_is_logged_before_its_answer_and_undone_on_failure() -> None:
+def test_tombstone_removal_is_logged_before_the_reply_and_undone_if_logging_fails() -> None:
     at = node(B, k=TOMBSTONE)
     reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
     assert at.on_request("a", reap, 0, 0, 0) == [Persist(1, [0], [b"k"], [None], ())]
@@ -265,7 +265,7 @@ def test_purge_of_an_expired_hinted_copy_frees_hint_space() -> None:
     assert at.replica.hints.has_room(limit) and not at.replica.hints.has_room(limit + 1)
 
 
-def test_an_expired_value_is_reaped_like_a_tombstone() -> None:
+def test_an_expired_value_is_garbage_collected_like_a_tombstone() -> None:
     held = state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000))
     at = node(k=held)
     at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
@@ -320,7 +320,7 @@ def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
         assert needed in ticks
 
 
-def test_old_key_epoch_of_a_key_is_not_resumed_after_a_reap() -> None:
+def test_old_writer_id_is_not_reused_after_a_newer_one_is_pruned_from_the_clock() -> None:
     """A backup restores key epoch 1, and 2 is removed from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
     held = state(live, also_seen=[dot("a", 1, key_epoch=1), dot("a", 1, key_epoch=2)])

@@ -151,7 +151,7 @@ def test_rebuild_reads_an_owner_again_once_its_copy_is_complete(
     assert world.taken == world.held[first]
 
 
-def test_owner_still_in_doubt_is_not_copied_again() -> None:
+def test_rebuild_does_not_copy_again_from_a_replica_that_is_still_incomplete() -> None:
     world = World(n=3, w=3)
     world.unsure.add(world.others[0])
     world.held[world.others[0]] = {b"k%d" % i: b"v" for i in range(9)}
@@ -184,7 +184,7 @@ def test_rebuild_retries_a_silent_owner_after_a_pause() -> None:
     assert not world.doubted
 
 
-def test_an_owner_that_was_compared_is_not_compared_again() -> None:
+def test_rebuild_retries_only_the_replica_that_has_not_answered() -> None:
     world = World()
     world.silent.add(world.others[1])
     for _ in range(4):
@@ -193,7 +193,7 @@ def test_an_owner_that_was_compared_is_not_compared_again() -> None:
     assert world.asked.count(world.others[1]) == 4
 
 
-def test_partition_not_owned_stays_in_doubt_without_requests() -> None:
+def test_incomplete_partition_is_not_rebuilt_by_a_node_that_does_not_own_it() -> None:
     """The doubt must be kept in case the node later receives or inherits the partition."""
     world = World()
     world.owned = frozenset()

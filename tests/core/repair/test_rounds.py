@@ -46,7 +46,7 @@ def pairs(schedule: list[ComparisonTask]) -> set[tuple[int, bytes]]:
 LED = {(0, B), (0, C), (1, B), (1, C), (3, C)}
 
 
-def test_first_of_two_owners_starts_a_merkle_comparison_every_repair_s() -> None:
+def test_each_pair_of_replicas_compares_merkle_trees_once_per_repair_interval() -> None:
     of = rounds()
     assert taken(of, QUIET_MS - 2) == []  # hints get time to be delivered first
     assert of.oldest_ms == NEVER

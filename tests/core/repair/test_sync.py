@@ -291,7 +291,7 @@ def test_unhashed_tree_is_requested_again_at_the_next_tick() -> None:
     assert world.held(A) == {b"k": OLD}
 
 
-def test_merkle_comparison_with_an_owner_in_doubt_merges_but_is_repeated() -> None:
+def test_anti_entropy_with_an_incomplete_replica_merges_data_but_is_repeated_later() -> None:
     world = pair({b"k": OLD}, {b"l": OLD})
     world.nodes[B].replica.doubted = frozenset({0})
     world.tick(A)
@@ -302,7 +302,7 @@ def test_merkle_comparison_with_an_owner_in_doubt_merges_but_is_repeated() -> No
     assert world.nodes[A].repair_status()["round_s"] is not None
 
 
-def test_owner_in_doubt_starts_no_merkle_comparison() -> None:
+def test_possibly_incomplete_replica_starts_no_merkle_comparison() -> None:
     world = pair({b"k": OLD}, {})
     world.nodes[A].replica.doubted = frozenset({0})
     world.tick(A)

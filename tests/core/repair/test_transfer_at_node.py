@@ -92,7 +92,7 @@ def target(at: Placement, node: bytes = D) -> TransferTarget:
 
 
 @pytest.mark.parametrize("kind", [Confirm, Reap])
-def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> None:
+def test_tombstone_removal_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> None:
     """The new node may hold a hinted copy, even though the partition's owners are unchanged."""
     newcomer = MemberRecord(incarnation(1), 0, node_id("e"), NODE_ROLE, "e", "h", 1)
     before, after = known().ring, known().learn(View().with_records([newcomer])).ring
@@ -103,7 +103,7 @@ def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> No
     assert check_epoch(after, nothing, nothing, message, epoch_for(before, message)) == OTHER_EPOCH
 
 
-def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
+def test_local_repair_write_is_refused_for_a_write_blocked_or_unowned_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """After the last comparison, a repaired key would never reach the slot's target."""
@@ -111,8 +111,8 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     merge = Merge([b"k"], [0], [HELD])
     at.source.closed = frozenset({0})
     answered: list[Any] = []
-    removals = lambda node, request, reply: answered.append((request, reply)) or []  # noqa: E731
-    monkeypatch.setattr(at, "on_peer", removals)
+    on_peer = lambda node, request, reply: answered.append((request, reply)) or []  # noqa: E731
+    monkeypatch.setattr(at, "on_peer", on_peer)
     assert at._perform([Send(A, merge)]) == [] and answered == [(merge, CLOSED)]
     foreign = Merge([b"k"], [1], [HELD])
     assert at._perform([Send(A, foreign)]) == [] and answered[1:] == [(foreign, CLOSED)]
@@ -125,7 +125,7 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
 # The source.
 
 
-def test_doubted_partition_is_not_offered_to_its_target() -> None:
+def test_possibly_incomplete_partition_is_not_offered_to_its_target() -> None:
     """The target would count as complete, although the source may have lost writes."""
     source = source_at(requested())
     source._replica.doubted = frozenset({0})
@@ -135,7 +135,7 @@ def test_doubted_partition_is_not_offered_to_its_target() -> None:
     assert send == Send(D, Offer(0, FIRST, 1))
 
 
-def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
+def test_replica_inherited_from_a_dead_node_refuses_writes_until_the_other_owners_know() -> None:
     """An owner with an old view would still count the replaced node for the same slot."""
     end = View(removals={A: D})
     source = TransferSource(replica(D, known()), SETTINGS)
@@ -160,7 +160,7 @@ def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
     assert source.closed == frozenset() and source.is_idle
 
 
-def test_inherited_partition_is_doubted() -> None:
+def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     """Even after a committed transfer of that slot, the source may have accepted more writes."""
     at = Node(replica(D, known()), SETTINGS, known(), {0: (FIRST, 1)})
     assert at.target.promised == {0} and 0 not in at.replica.doubted
@@ -169,7 +169,7 @@ def test_inherited_partition_is_doubted() -> None:
     assert not at.target.promised
 
 
-def test_transfer_promise_is_void_once_the_slot_is_inherited() -> None:
+def test_incoming_transfer_is_cancelled_if_the_target_replaces_the_source_node() -> None:
     taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
@@ -181,7 +181,7 @@ def test_transfer_promise_is_void_once_the_slot_is_inherited() -> None:
     assert taker._replica.doubted == {0}
 
 
-def test_partition_is_not_doubted_once_its_promise_is_on_disk() -> None:
+def test_received_partition_counts_as_complete_once_the_transfer_is_recorded_on_disk() -> None:
     taker = target(requested())
     taker._replica.doubted = frozenset({0, 1})
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
@@ -199,7 +199,7 @@ def answer_of(question: Any) -> Any:
     return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
-def test_slot_committed_during_another_publication_is_published_next() -> None:
+def test_transfer_committed_while_another_ownership_change_is_published_is_published_next() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
     source = source_at(requested())
     asked = source.on_tick(1000, frozenset())
@@ -216,7 +216,7 @@ def test_slot_committed_during_another_publication_is_published_next() -> None:
     assert source._replica.unconfirmed == {0} and source._completed == 1
 
 
-def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
+def test_partition_held_in_place_of_an_unknown_owner_refuses_writes() -> None:
     at = known().learn(View(slots={FIRST: Slot(1, node_id("z"))}))
     instead = at.ring.slots[FIRST]
     source = TransferSource(replica(instead, known()), SETTINGS)
@@ -228,7 +228,7 @@ def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
 # The target.
 
 
-def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
+def test_second_transfer_of_a_partition_is_refused_after_the_first_is_committed() -> None:
     """Two slots of one partition on the same node would be only one copy."""
     taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
@@ -241,12 +241,12 @@ def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
     )
 
 
-def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
+def test_an_owner_takes_no_second_replica_of_the_same_partition() -> None:
     taker = target(known(), B)
     assert taker.on_offer("a", Offer(0, FIRST, 1), 0) == [Reply("a", ALREADY_OWNED)]
 
 
-def test_commit_is_refused_if_another_offer_followed() -> None:
+def test_transfer_commit_is_refused_if_another_source_has_offered_the_partition_since() -> None:
     """The target now has the second source's data, which may differ from the first source's."""
     taker = target(requested())
     (first,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)

@@ -87,7 +87,7 @@ def code_of(answer: Any) -> int | None:
 # Complete moves.
 
 
-def test_slot_moves_with_all_its_keys() -> None:
+def test_replica_moves_with_all_its_keys() -> None:
     at = world(20)
     at.run(10)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -106,7 +106,7 @@ def test_empty_partition_moves() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-def test_large_partition_is_compared_again_before_it_closes() -> None:
+def test_large_partition_is_compared_again_before_its_transfer_blocks_writes() -> None:
     """Writes are refused only during the last comparison, not during the bulk of the copy."""
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
     seen: list[tuple[int, bool]] = []
@@ -126,7 +126,7 @@ def test_large_partition_is_compared_again_before_it_closes() -> None:
     assert at.kinds[0] == "Offer" and at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
-def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
+def test_busy_partition_is_compared_again_before_its_transfer_blocks_writes() -> None:
     at = world(20)
     compared: list[bool] = []
 
@@ -189,7 +189,7 @@ def spans(of: list[int]) -> float:
 
 
 @pytest.mark.extended
-def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
+def test_transfer_is_throttled_for_client_traffic_except_while_it_blocks_writes() -> None:
     """Clients have priority, except that a closed partition blocks their writes and must hurry."""
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
     sent = questions_of(at, others=4, asks=True)
@@ -240,7 +240,7 @@ def test_transfer_does_not_pause_without_clients_or_other_sources(others: int, a
         (("",) * 4, (C, C, D, D), (), 1 / 2),
     ],
 )
-def test_sources_share_the_time_of_each_machine_that_they_use(
+def test_sending_nodes_that_use_the_same_machine_divide_its_transfer_time(
     machines: str, targets: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
 ) -> None:
     members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
@@ -262,7 +262,7 @@ def test_source_alternates_between_its_targets() -> None:
     assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
 
 
-def test_ring_of_many_partitions_publishes_more_slots_together() -> None:
+def test_ring_of_many_partitions_completes_more_transfers_per_batch() -> None:
     requests = {slot: transfer_request(B) for slot in range(50)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
     at.run(10)
@@ -324,7 +324,7 @@ def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
     assert at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
-def test_slots_for_different_targets_are_published_together() -> None:
+def test_transfers_to_different_targets_are_published_in_one_ring_change() -> None:
     """One view change for many slots costs the cluster little more than one for a single slot."""
     at = World(
         TWO,
@@ -348,7 +348,7 @@ def many(count: int, held: int = 3) -> World:
     )
 
 
-def test_number_of_slots_published_together_is_limited() -> None:
+def test_number_of_transfers_per_ring_change_is_limited() -> None:
     at = many(2 * MAX_BATCH_SLOTS + 1)
     at.run()
     assert [len(slots) for _, slots in at.published] == [MAX_BATCH_SLOTS, MAX_BATCH_SLOTS, 1]
@@ -376,7 +376,7 @@ def test_copied_partition_takes_writes_while_another_is_copied() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
 
 
-def test_copied_partition_moves_alone_once_many_keys_have_changed() -> None:
+def test_transfer_completes_without_waiting_for_its_batch_once_many_keys_have_changed() -> None:
     """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
     for number in range(2 * MAX_CHANGED_KEYS):
@@ -396,7 +396,7 @@ def test_restarted_target_is_offered_a_copied_partition_again() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and at.disks[B][0] == keys(5)
 
 
-def test_copied_partition_moves_even_after_its_session_has_expired() -> None:
+def test_transfer_completes_even_if_the_target_has_timed_out_its_session() -> None:
     at = while_another_is_copied()
     for _ in range(3):
         at.tick(B, passed_ms=SESSION_MS)
@@ -405,7 +405,7 @@ def test_copied_partition_moves_even_after_its_session_has_expired() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_committed_slot_is_published_without_a_slow_one_after_timeout() -> None:
+def test_committed_transfer_stops_waiting_for_a_slow_one_in_its_batch_after_a_timeout() -> None:
     """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
@@ -423,7 +423,7 @@ def test_committed_slot_is_published_without_a_slow_one_after_timeout() -> None:
     assert at.published[1:] == [(A, {1: Slot(1, C)})]
 
 
-def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
+def test_failed_transfer_does_not_keep_writes_to_other_partitions_blocked() -> None:
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -436,7 +436,7 @@ def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
     assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].source.closed
 
 
-def test_transfer_keeps_other_keys_of_the_target() -> None:
+def test_transfer_keeps_keys_that_only_the_target_has() -> None:
     """The target must have all of the source's keys, but may have others too."""
     at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
     at.run(10)
@@ -447,7 +447,7 @@ def test_transfer_keeps_other_keys_of_the_target() -> None:
 # A slot is published only after the target has all its data.
 
 
-def test_slot_is_published_only_after_its_target_has_fsynced_it() -> None:
+def test_new_owner_is_published_only_after_it_has_fsynced_the_partition() -> None:
     at = closed(world())
     assert not at.published and at.owners() == {A}
     assert at.disks[B] == [{}]
@@ -456,7 +456,7 @@ def test_slot_is_published_only_after_its_target_has_fsynced_it() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-def test_slot_is_published_only_after_target_promised_to_keep_it() -> None:
+def test_new_owner_is_published_only_after_it_has_promised_to_keep_the_data() -> None:
     at = world()
     at.full = {B}
     at.run(8)
@@ -466,7 +466,7 @@ def test_slot_is_published_only_after_target_promised_to_keep_it() -> None:
     assert at.granted[B] == {0: (0, 1)} and at.published
 
 
-def test_closed_partition_refuses_writes_and_serves_reads() -> None:
+def test_partition_refuses_writes_but_serves_reads_in_the_last_phase_of_its_transfer() -> None:
     at = closed(world())
     assert code_of(at.put(A, b"k")) == Code.NOT_READY
     assert code_of(at.merge(A, b"k", value_of(1))) == Code.NOT_READY
@@ -474,7 +474,7 @@ def test_closed_partition_refuses_writes_and_serves_reads() -> None:
     assert at.ask(A, Fetch([b"k0000"], [0])) == Fetched([value_of(0)], True)
 
 
-def test_only_the_partition_that_moves_is_closed() -> None:
+def test_transfer_blocks_writes_only_to_the_partition_that_moves() -> None:
     at = World(TWO, {A: [keys(5), {}]}, transfer_requests={0: transfer_request(B)})
     closed(at)
     assert isinstance(at.put(A, b"l", partition=1), Minted)
@@ -514,7 +514,7 @@ def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_hashed(
     assert b"late" in at.disks[B][0] and at.published
 
 
-def test_partition_is_not_committed_if_its_last_keys_are_lost() -> None:
+def test_transfer_is_not_committed_if_the_message_with_its_last_keys_is_lost() -> None:
     at = written_late(world(0))
     at.lost = (Merge,)
     at.advance(A)
@@ -528,7 +528,7 @@ def test_partition_is_not_committed_if_its_last_keys_are_lost() -> None:
 # Failed moves are retried.
 
 
-def test_closed_partition_reopens_if_its_commit_is_not_answered() -> None:
+def test_partition_accepts_writes_again_if_its_transfer_commit_is_not_answered() -> None:
     at = closed(world())
     at.tick(A, passed_ms=MAX_CLOSED_MS - 2 * 100)
     assert code_of(at.put(A, b"k")) == Code.NOT_READY
@@ -537,7 +537,7 @@ def test_closed_partition_reopens_if_its_commit_is_not_answered() -> None:
     assert at.owners() == {A} and not at.published
 
 
-def test_answer_to_a_commit_is_ignored_after_the_partition_reopened() -> None:
+def test_reply_to_a_transfer_commit_is_ignored_once_writes_have_resumed() -> None:
     """The target lacks the writes since the reopening, so publishing would lose them."""
     at = closed(world())
     at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
@@ -549,7 +549,7 @@ def test_answer_to_a_commit_is_ignored_after_the_partition_reopened() -> None:
 
 
 @pytest.mark.parametrize("kind", [Offer, Compare, Merge, CommitTransfer])
-def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[Any]) -> None:
+def test_lost_transfer_request_unblocks_writes_and_is_retried_later(kind: type[Any]) -> None:
     at = world()
     at.lost = (kind,)
     at.run(RETRY_MS // 100)
@@ -584,7 +584,7 @@ def test_unreachable_target_gets_no_offer() -> None:
     assert at.published
 
 
-def test_partition_reopens_at_once_if_its_target_is_unreachable() -> None:
+def test_writes_are_unblocked_at_once_if_the_transfer_target_is_unreachable() -> None:
     at = closed(world())
     at.away = frozenset({B})
     at.tick(A)
@@ -592,7 +592,7 @@ def test_partition_reopens_at_once_if_its_target_is_unreachable() -> None:
     assert isinstance(at.put(A, b"k"), Minted)
 
 
-def test_other_slots_go_first_after_a_failed_transfer() -> None:
+def test_other_replicas_go_first_after_a_failed_transfer() -> None:
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -607,7 +607,7 @@ def test_other_slots_go_first_after_a_failed_transfer() -> None:
     assert len(at.published) == 2
 
 
-def test_slot_is_not_published_if_the_disk_of_its_source_is_full() -> None:
+def test_new_owner_is_not_published_if_the_disk_of_the_source_is_full() -> None:
     at = world()
     at.full = {A}
     at.run(30)
@@ -617,7 +617,7 @@ def test_slot_is_not_published_if_the_disk_of_its_source_is_full() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-def test_doubted_partition_is_not_transferred() -> None:
+def test_possibly_incomplete_partition_is_not_transferred() -> None:
     """The source may lack acknowledged writes, but the target would count as complete."""
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
@@ -652,7 +652,7 @@ def test_restarted_target_gets_the_keys_that_it_lost() -> None:
 # Transfer requests that change during a transfer.
 
 
-def test_cancelled_transfer_request_reopens_the_partition() -> None:
+def test_cancelled_transfer_unblocks_writes_to_the_partition() -> None:
     at = closed(world())
     at.learn(A, View(transfer_requests={0: transfer_request(A, stamp=b"2")}))
     assert not at.nodes[A].source.closed
@@ -687,7 +687,7 @@ def test_transfer_starts_over_if_its_target_changes() -> None:
     assert {node for node, _ in at.sent} == {C}
 
 
-def test_transfer_request_during_publication_has_no_effect() -> None:
+def test_transfer_request_has_no_effect_while_the_new_owner_is_being_published() -> None:
     at = world()
     node = at.nodes[A]
     at.slow = {A}
@@ -700,7 +700,7 @@ def test_transfer_request_during_publication_has_no_effect() -> None:
     assert at.published == [(A, {0: Slot(1, B)})] and not node.source.closed
 
 
-def test_slot_is_published_only_once_while_the_disk_is_slow() -> None:
+def test_new_owner_is_published_only_once_while_the_disk_is_slow() -> None:
     at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(A)})
     at.slow = {A}
     at.run(5)
@@ -751,7 +751,7 @@ def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
     assert 0 in node.to_rebuild
 
 
-def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:
+def test_restarted_replacement_node_blocks_writes_only_to_incomplete_partitions() -> None:
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}, slots={0: Slot(GENERATION_JUMP, C)}))
     at.start(C)
@@ -762,7 +762,7 @@ def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:
         assert node.source.closed == doubted, "only a doubted partition is closed"
 
 
-def test_replacement_waits_until_the_present_owners_know_it() -> None:
+def test_replacement_node_claims_a_partition_only_once_its_current_owners_know_of_it() -> None:
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}))
     at.nodes[C].on_peer_view(B, View(removals={A: C}))
@@ -772,7 +772,7 @@ def test_replacement_waits_until_the_present_owners_know_it() -> None:
     assert not at.published, "the new owner D does not know the replacement"
 
 
-def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
+def test_inherited_replica_is_not_transferred_before_its_ownership_is_published() -> None:
     at = World(SHARED, {B: [keys(3)]}, transfer_requests={0: transfer_request(D)})
     at.learn(C, View(removals={A: C}))
     for _ in range(5):
@@ -792,7 +792,7 @@ def with_target_that_knows_another_ring() -> World:
     return at
 
 
-def test_transfer_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
+def test_transfer_refused_for_a_ring_mismatch_is_retried_before_the_next_tick() -> None:
     at = with_target_that_knows_another_ring()
     at.tick(A)
     assert at.kinds == ["Offer"]
@@ -800,7 +800,9 @@ def test_transfer_with_a_refused_epoch_is_retried_before_the_next_tick() -> None
     assert at.kinds.count("Offer") == 2
 
 
-def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_retries_back_off_while_the_ring_versions_differ(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     at = with_target_that_knows_another_ring()
     monkeypatch.setattr(at, "tell", lambda *nodes: None)
     at.run(10 * RETRY_MS // TICK_MS)
@@ -808,7 +810,7 @@ def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("count", "offers"), [(3, 3), (PAGE_KEYS + 1, 1)])
-def test_small_slots_are_offered_ahead_but_copied_one_at_a_time(count: int, offers: int) -> None:
+def test_small_replicas_are_offered_ahead_but_copied_one_at_a_time(count: int, offers: int) -> None:
     held = [keys(count) if partition < 5 else {} for partition in range(1024)]
     requests = {slot: transfer_request(B) for slot in range(5)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {A: held}, transfer_requests=requests)

@@ -66,7 +66,7 @@ def test_owner_refuses_the_offer_of_a_second_copy() -> None:
     assert code_of(at.ask(B, FIRST)) == Code.BAD_REQUEST
 
 
-def test_slot_is_committed_only_with_the_token_of_its_offer() -> None:
+def test_transfer_is_committed_only_with_the_token_of_its_offer() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     assert code_of(at.ask(B, commit(FIRST, b"another"))) == Code.NOT_READY
@@ -82,7 +82,7 @@ def test_later_transfer_offer_invalidates_the_earlier_one() -> None:
     assert at.ask(C, commit(SECOND, second)) == TransferCommitted()
 
 
-def test_partition_promised_to_one_source_is_refused_to_another() -> None:
+def test_target_that_committed_a_transfer_refuses_the_partition_from_another_source() -> None:
     at = World(SHARED, {})
     at.ask(C, commit(FIRST, offered(at, C, FIRST)))
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
@@ -131,7 +131,7 @@ def test_node_that_became_an_owner_since_the_offer_refuses_the_commit() -> None:
     assert code_of(at.ask(C, commit(SECOND, token))) == Code.BAD_REQUEST
 
 
-def test_commit_is_refused_if_the_promise_cannot_be_stored() -> None:
+def test_transfer_commit_is_refused_if_it_cannot_be_recorded_on_disk() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     at.full = {B}
@@ -148,7 +148,7 @@ def test_target_keeps_a_committed_transfer_across_a_restart() -> None:
     assert at.nodes[C].target.must_keep(0)
 
 
-def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
+def test_target_drops_received_data_once_the_replica_is_assigned_to_another_node() -> None:
     """The promise ends no matter which node owns the slot in that generation."""
     at = World(SHARED, {C: [keys(3)]})
     at.ask(C, commit(FIRST, offered(at, C)))
@@ -161,7 +161,7 @@ def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
     assert isinstance(at.ask(C, Offer(0, 0, 2)), Offered)
 
 
-def test_offer_is_void_after_the_slot_changed_hands() -> None:
+def test_offer_is_void_after_the_replica_changed_hands() -> None:
     at = World(SHARED, {})
     token = offered(at, C)
     at.learn(C, View(slots={0: Slot(1, D)}))
@@ -183,7 +183,7 @@ def test_node_without_an_incarnation_refuses_offers() -> None:
     assert code_of(at.ask(B, FIRST)) == Code.NOT_READY
 
 
-def test_offer_made_before_the_first_tick_survives_it() -> None:
+def test_transfer_offered_before_the_first_timer_tick_does_not_expire_at_that_tick() -> None:
     """The offer must not be dated to time 0, or it would expire at the first tick."""
     at = World(ALONE, {B: [keys(3)]})
     at.now_ms = 2 * SESSION_MS
@@ -195,7 +195,7 @@ def test_offer_made_before_the_first_tick_survives_it() -> None:
 # Leftover copies.
 
 
-def test_source_deletes_its_copies_after_the_slot_has_moved() -> None:
+def test_source_deletes_its_copies_after_the_replica_has_moved() -> None:
     at = moved()
     at.run(3)
     assert at.held(A) == {} == at.disks[A][0]
@@ -228,7 +228,7 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
     assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
 
 
-def test_copies_of_a_slot_lost_without_transfer_count_as_strays() -> None:
+def test_data_of_a_partition_reassigned_without_a_transfer_counts_as_not_handed_off() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
     assert node.strays == 0
@@ -259,7 +259,7 @@ def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
     assert at.held(C) == keys(3) and at.held(A) == {}
 
 
-def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
+def test_hinted_copies_are_kept_after_delivery_if_their_partition_is_being_received() -> None:
     """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):
@@ -270,7 +270,7 @@ def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
     assert isinstance(at.ask(C, commit(FIRST, token)), TransferCommitted)
 
 
-def test_copies_with_hints_are_not_deleted_with_the_rest() -> None:
+def test_cleanup_of_an_unowned_partition_keeps_copies_with_hints() -> None:
     at = moved()
     at.nodes[A].replica.hints.add(B, b"k0001", 0, 10)
     at.away = frozenset({B, C, D})
@@ -289,7 +289,7 @@ def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
     assert at.held(B).keys() == {kept}
 
 
-def test_copies_are_kept_while_their_slot_is_offered() -> None:
+def test_copies_are_kept_while_their_replica_is_offered() -> None:
     at = World(ALONE, {B: [keys(3)]})
     offered(at, B)
     for _ in range(2):
@@ -314,7 +314,7 @@ def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
     assert at.held(B) == {}
 
 
-def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
+def test_retried_put_has_an_unknown_outcome_after_its_partition_has_moved_away() -> None:
     """The put id is remembered, so the retry is not minted (rules known-outcomes, new-dots)."""
     at = World(ALONE, {})
     before = at.put(A, b"k")

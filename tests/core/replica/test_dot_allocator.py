@@ -38,7 +38,7 @@ def allocator_of_a(run: int = 1) -> DotAllocator:
     return dots
 
 
-def test_held_key_continues_its_key_epoch_and_a_new_key_begins_one() -> None:
+def test_stored_key_keeps_its_writer_id_and_a_new_key_gets_a_new_one() -> None:
     dots = allocator_of_a()
     assert dots.next_dot(b"x", None) == dot("a", 1, key_epoch=1)
     assert dots.next_dot(b"y", None) == dot("a", 1, key_epoch=2)
@@ -46,16 +46,16 @@ def test_held_key_continues_its_key_epoch_and_a_new_key_begins_one() -> None:
     assert dots.next_dot(b"x", held) == dot("a", 2, key_epoch=1)
 
 
-def test_key_written_only_by_another_node_begins_a_new_key_epoch() -> None:
+def test_key_written_only_by_another_node_gets_a_new_writer_id() -> None:
     assert allocator_of_a().next_dot(KEY, state(version(dot("b", 4), b"v"))) == A1
 
 
-def test_new_incarnation_continues_no_earlier_key_epoch() -> None:
+def test_new_incarnation_reuses_no_earlier_writer_id() -> None:
     held = state(version(A1, b"v"))
     assert allocator_of_a(run=2).next_dot(KEY, held) == dot("a", 1, run=2)
 
 
-def test_key_epochs_are_begun_only_during_an_incarnation() -> None:
+def test_node_without_an_incarnation_refuses_writes_and_allocates_no_writer_id() -> None:
     node = Replica(node_id("a"), Settings(partitions=1), [{}], frozenset({0}))
     put = Mint([KEY], [0], [b"v"], [None], [bytes(16)], [0], b"")
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
@@ -66,7 +66,7 @@ def test_key_epochs_are_begun_only_during_an_incarnation() -> None:
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
 
 
-def test_key_epoch_that_returns_from_another_node_is_not_continued() -> None:
+def test_key_that_was_dropped_and_received_again_gets_a_new_writer_id() -> None:
     """The node hands off a:1 and a:2 and gets only a:1 back. It must not mint a:2 again."""
     dots = allocator_of_a()
     first = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
@@ -80,7 +80,7 @@ def test_key_epoch_that_returns_from_another_node_is_not_continued() -> None:
     assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
 
-def test_key_epoch_ends_if_a_context_brings_a_newer_key_epoch_of_its_node() -> None:
+def test_writer_id_is_retired_if_a_put_context_contains_a_newer_one_of_the_same_node() -> None:
     """The node holds the key in key epoch 1, but a reader's context has a dot of key epoch 2."""
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
@@ -90,7 +90,7 @@ def test_key_epoch_ends_if_a_context_brings_a_newer_key_epoch_of_its_node() -> N
     assert dots.next_dot(KEY, after.state).counter == 1
 
 
-def test_merge_without_dots_of_this_node_continues_its_key_epoch() -> None:
+def test_merge_of_versions_from_other_nodes_keeps_the_local_writer_id() -> None:
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
     merged = merge(held, state(version(dot("b", 1), b"w")))
@@ -99,7 +99,7 @@ def test_merge_without_dots_of_this_node_continues_its_key_epoch() -> None:
 
 
 @given(histories)
-def test_no_dot_is_ever_minted_twice(history: History) -> None:
+def test_no_dot_is_ever_assigned_twice(history: History) -> None:
     """`History.put` checks each mint, across dropped keys, restarts and restored backups."""
     assert len(history.past) == len(history.mints)
 
@@ -132,7 +132,7 @@ def test_a_node_that_forgets_a_key_again_and_again_reuses_no_dot(
 
 
 @given(histories)
-def test_counters_have_no_gap_within_a_key_epoch(history: History) -> None:
+def test_counters_of_one_writer_id_have_no_gap(history: History) -> None:
     counters: dict[bytes, list[int]] = {}
     for one in history.past:
         counters.setdefault(one.writer, []).append(one.counter)

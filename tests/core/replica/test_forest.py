@@ -37,7 +37,7 @@ def mint(at: Replica, key: bytes, put_id: bytes = b"p" * 16) -> list[Any]:
     return at.on_mint("to", Mint([key], [0], [b"v"], [None], [put_id], [0]), 1)
 
 
-def test_merkle_tree_is_updated_after_merge_and_mint() -> None:
+def test_merkle_tree_is_updated_after_merge_and_write() -> None:
     at = replica(k=STATE, l=STATE)
     before = root(at.forest)
     at.on_merge("to", Merge([b"k"], [0], [LATER]))
@@ -104,7 +104,7 @@ def test_key_that_changes_during_hashing_is_hashed_again() -> None:
     assert root(forest) == from_scratch(held)
 
 
-def test_ready_merkle_tree_expires_if_it_is_not_used() -> None:
+def test_merkle_tree_left_unused_for_long_is_rehashed_before_a_comparison() -> None:
     held = {b"%d" % i: STATE for i in range(2 * MANY)}
     forest = MerkleForest([held])
     assert not forest.is_ready(0)
@@ -137,7 +137,7 @@ def test_all_buckets_of_a_new_merkle_tree_are_stale() -> None:
     assert sum(MerkleTree().take_stale()) == BUCKETS
 
 
-def test_exact_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
+def test_up_to_date_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
     """A normal pass covers only the keys present at its start. An exact tree covers all keys."""
     at = replica(**{f"k{i}": STATE for i in range(10)})
     at.forest._effort = 1  # start a pass, but do not finish it
@@ -149,7 +149,7 @@ def test_exact_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
     assert root_of(at.forest.branches(0)) == from_scratch(at.maps[0])
 
 
-def test_merkle_tree_is_not_exact_if_a_key_changed_during_hashing() -> None:
+def test_merkle_tree_is_not_up_to_date_if_a_key_changed_during_hashing() -> None:
     at = replica(**{f"k{i}": STATE for i in range(10)})
     at.forest._effort = 1  # start a pass, but do not finish it
     assert not at.forest.is_up_to_date(0)

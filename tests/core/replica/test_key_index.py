@@ -125,7 +125,7 @@ def test_range_is_correct_after_a_failed_allocation_during_a_sort(new: int) -> N
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_many_keys_are_sorted_in_slices(
+def test_index_of_many_keys_is_built_in_several_short_steps(
     kind: Callable[[], dict[bytes, bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "KEYS_PER_SLICE", 40)

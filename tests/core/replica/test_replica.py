@@ -79,7 +79,7 @@ def put(node: Replica, *args: Any, **options: Any) -> bytes:
 # Persist before answering (rules persist-first and durable-release).
 
 
-def test_a_mint_changes_the_map_persists_and_then_answers() -> None:
+def test_write_is_applied_in_memory_then_logged_then_acknowledged() -> None:
     node = replica()
     effects = node.on_mint("co", mint(b"k", b"v"), NOW)
     held = node.maps[OWNED][b"k"]
@@ -128,7 +128,7 @@ def test_durable_merge_does_not_wait_for_an_undone_log_position() -> None:
     assert node.on_merge("peer", merge_of(b"x", held))[-1].after == 3  # positions are not reused
 
 
-def test_fetch_is_complete_only_for_owned_partitions_not_in_doubt() -> None:
+def test_read_reply_is_flagged_complete_only_for_owned_partitions_without_possible_loss() -> None:
     node = replica()
     assert node.on_fetch("co", Fetch([b"k"], [OWNED]))[0].message.complete
     assert not node.on_fetch("co", Fetch([b"k"], [FOREIGN]))[0].message.complete
@@ -137,7 +137,7 @@ def test_fetch_is_complete_only_for_owned_partitions_not_in_doubt() -> None:
     assert not node.on_fetch("co", Fetch([b"k"], [OWNED]))[0].message.complete
 
 
-def test_node_without_an_incarnation_merges_but_does_not_mint() -> None:
+def test_node_without_an_incarnation_merges_copies_but_refuses_new_writes() -> None:
     node = Replica(A, SETTINGS, [{}, {}], frozenset({OWNED}))
     (reply,) = node.on_mint("co", mint(b"k", b"v"), NOW)
     assert reply.message.code == Code.NOT_READY and not node.maps[OWNED]
@@ -158,7 +158,7 @@ def test_invalid_context_in_a_batch_fails_alone() -> None:
     assert b"y" not in node.maps[OWNED]
 
 
-def test_put_over_sibling_bytes_is_refused_unless_it_replaces_them() -> None:
+def test_put_over_the_size_limit_for_siblings_is_refused_unless_it_replaces_them() -> None:
     node = replica(settings=Settings(partitions=2, limits=Limits(sibling_bytes=1_000)))
     put(node, b"k", bytes(500), CONCURRENT, b"1")
     before = put(node, b"k", bytes(200), CONCURRENT, b"2")
@@ -169,7 +169,7 @@ def test_put_over_sibling_bytes_is_refused_unless_it_replaces_them() -> None:
     assert len(shown(put(node, b"k", bytes(5_000), None, b"4"))) == 1
 
 
-def test_put_over_sibling_count_is_refused_unless_it_replaces_some() -> None:
+def test_put_over_the_sibling_limit_is_refused_unless_it_replaces_a_sibling() -> None:
     node = replica(settings=Settings(partitions=2, limits=Limits(siblings=2)))
     put(node, b"k", b"1", CONCURRENT, b"1")
     put(node, b"k", b"2", CONCURRENT, b"2")
@@ -202,7 +202,7 @@ def test_siblings_added_by_one_message_are_persisted_together() -> None:
 
 
 @pytest.mark.parametrize("delta_threshold", [0, 1 << 20])
-def test_new_sibling_is_sent_and_logged_without_the_others(delta_threshold: int) -> None:
+def test_new_sibling_is_sent_and_logged_without_the_existing_siblings(delta_threshold: int) -> None:
     """Otherwise, each put would send and log all the large siblings of its key."""
     node, other = replica(), replica(B)
     node.delta_threshold = other.delta_threshold = delta_threshold
@@ -229,7 +229,7 @@ def test_put_that_shrinks_the_siblings_is_accepted_over_the_bound() -> None:
     assert len(shown(put(node, b"k", b"resolved", part))) == 3
 
 
-def test_a_delete_leaves_a_tombstone_and_a_lifetime_an_expiry() -> None:
+def test_delete_stores_a_tombstone_and_put_with_a_ttl_stores_an_expiry_time() -> None:
     node = replica()
     (held,) = decode(put(node, b"k", None)).versions
     assert (held.kind, held.payload, held.expiry_ms) == (1, b"", 0)
@@ -239,7 +239,7 @@ def test_a_delete_leaves_a_tombstone_and_a_lifetime_an_expiry() -> None:
     assert (held.wall_ms, held.expiry_ms) == (NOW, NOW + 7)
 
 
-def test_key_that_occurs_twice_in_a_batch_is_minted_twice() -> None:
+def test_key_that_occurs_twice_in_a_batch_is_written_twice() -> None:
     node = replica()
     ids = [b"1" * 16, b"2" * 16]
     batch = Mint([b"k", b"k"], [OWNED] * 2, [b"v", b"w"], [None] * 2, ids, [0] * 2)
@@ -334,7 +334,7 @@ def test_the_same_put_id_with_another_value_is_another_put() -> None:
     assert len(shown(put(node, b"k", b"v1", None))) == 1
 
 
-def test_retry_at_a_stand_in_that_delivered_the_put_is_unknown() -> None:
+def test_retried_put_has_an_unknown_outcome_at_a_fallback_replica_that_handed_it_off() -> None:
     """The stand-in has delivered and deleted the key, so it no longer knows the put's result."""
     node = replica()
     put(node, b"k", b"v", hint_for=B, partition=FOREIGN)
@@ -345,7 +345,7 @@ def test_retry_at_a_stand_in_that_delivered_the_put_is_unknown() -> None:
     assert not node.hints.owners()
 
 
-def test_retry_after_a_failed_append_is_minted_anew() -> None:
+def test_retry_after_a_failed_append_creates_a_new_version() -> None:
     node = replica()
     node.on_mint("co", mint(b"k", b"v"), NOW)
     node.on_append_failed()
@@ -358,7 +358,7 @@ def test_retry_after_a_failed_append_is_minted_anew() -> None:
 # Hints (rule copy-with-hint).
 
 
-def test_copy_and_hint_are_one_record() -> None:
+def test_hinted_copy_and_its_hint_are_logged_in_one_record() -> None:
     node = replica()
     (persist, reply) = node.on_mint("co", mint(b"k", b"v", hint_for=B, partition=FOREIGN), NOW)
     assert (persist.keys[-1], persist.hints[-1]) == (b"k", B)
@@ -454,7 +454,7 @@ def test_hints_found_by_recovery_are_loaded_if_their_copy_exists() -> None:
     assert node.hints.owners() == [B, C] and node.hints.of(b"gone") == b""
 
 
-def test_key_put_again_after_hint_delivery_begins_a_new_key_epoch() -> None:
+def test_key_put_again_after_hinted_handoff_gets_a_new_writer_id() -> None:
     node = replica()
     put(node, b"k", b"v1", hint_for=B, partition=FOREIGN, put_id=b"1")
     home = put(node, b"k", b"v2", hint_for=B, partition=FOREIGN, put_id=b"2")

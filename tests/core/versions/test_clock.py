@@ -29,7 +29,7 @@ def test_empty_clock_and_zero_counter_cover_no_event() -> None:
     assert not EMPTY.covers(Dot(A, 1))
 
 
-def test_two_key_epochs_of_one_node_are_two_writers() -> None:
+def test_two_writer_ids_of_one_node_are_tracked_separately() -> None:
     assert not clock({writer("a", key_epoch=1): 9}).covers(dot("a", 1, key_epoch=2))
 
 

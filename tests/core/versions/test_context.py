@@ -14,12 +14,12 @@ KEYS = ContextKeys(CLUSTER, [OLD])
 SEEN = seen(dot("a", 1), dot("b", 3))
 
 
-def test_a_token_opens_for_the_key_it_was_signed_for() -> None:
+def test_context_token_is_valid_for_the_key_it_was_signed_for() -> None:
     assert KEYS.open(b"cart", KEYS.token(b"cart", SEEN)) == SEEN
     assert KEYS.open(b"cart", KEYS.token(b"cart", EMPTY_CLOCK)) == EMPTY_CLOCK
 
 
-def test_a_token_of_another_key_cluster_or_secret_does_not_open() -> None:
+def test_context_token_of_another_key_cluster_or_secret_is_rejected() -> None:
     token = KEYS.token(b"cart", SEEN)
     assert KEYS.open(b"art", token) is None
     assert ContextKeys(b"d" * 16, [OLD]).open(b"cart", token) is None
@@ -33,7 +33,7 @@ def test_bytes_moved_from_clock_to_key_invalidate_the_token() -> None:
     assert KEYS.open(b"k" + SEEN[:1], moved) is None
 
 
-def test_old_and_new_secret_both_open_tokens_during_rotation() -> None:
+def test_tokens_of_the_old_and_new_secret_are_both_valid_during_rotation() -> None:
     before, during, after = KEYS, ContextKeys(CLUSTER, [NEW, OLD]), ContextKeys(CLUSTER, [NEW])
     old, new = before.token(b"k", SEEN), during.token(b"k", SEEN)
     assert during.open(b"k", old) == during.open(b"k", new) == SEEN
@@ -43,7 +43,7 @@ def test_old_and_new_secret_both_open_tokens_during_rotation() -> None:
 
 
 @given(st.binary(min_size=1, max_size=20), st.integers(1, 255))
-def test_a_token_altered_in_any_byte_does_not_open(key: bytes, mask: int) -> None:
+def test_context_token_altered_in_any_byte_is_rejected(key: bytes, mask: int) -> None:
     token = KEYS.token(key, SEEN)
     for at in range(len(token)):
         altered = token[:at] + bytes([token[at] ^ mask]) + token[at + 1 :]
@@ -54,5 +54,5 @@ def test_a_token_altered_in_any_byte_does_not_open(key: bytes, mask: int) -> Non
 
 
 @given(st.binary(max_size=80))
-def test_random_bytes_do_not_open_as_a_token(token: bytes) -> None:
+def test_random_bytes_are_rejected_as_a_context_token(token: bytes) -> None:
     assert KEYS.open(b"k", token) is None

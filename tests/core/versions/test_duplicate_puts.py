@@ -65,14 +65,16 @@ def read(held: bytes) -> dict[Dot, bytes]:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_put_that_replaced_the_second_mint_also_replaces_the_first(order: tuple[int, ...]) -> None:
+def test_overwriting_the_second_version_of_a_put_applied_twice_also_hides_the_first(
+    order: tuple[int, ...],
+) -> None:
     """This holds in any merge order, as when a node brings the first mint back after an outage."""
     states = [FIRST, SECOND, replaced_by(SECOND)]
     one, two, three = (states[i] for i in order)
     assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
 
 
-def test_duplicate_marker_hides_the_first_mint_after_the_second_was_replaced() -> None:
+def test_put_applied_twice_needs_its_clock_marker_to_stay_hidden_after_an_overwrite() -> None:
     after = replaced_by(SECOND)
     assert marked_puts(decode(after).clock) == {STORED}
     assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
@@ -80,7 +82,7 @@ def test_duplicate_marker_hides_the_first_mint_after_the_second_was_replaced() -
     assert len(read(merge(unmarked, FIRST))) == 2, "without the mark, both values are visible"
 
 
-def test_put_that_replaced_the_first_mint_also_replaces_a_held_second() -> None:
+def test_overwriting_the_first_version_of_a_put_applied_twice_also_hides_the_second() -> None:
     both = merge(FIRST, SECOND)
     assert len(read(both)) == 2
     assert read(merge(both, replaced_by(FIRST))) == {dot("c", 1): b"new"}
@@ -162,7 +164,7 @@ def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
     return Mint([b"k"], [OWNED], [value], [None], [put_id], [0], again=True)
 
 
-def test_mint_with_the_retry_flag_gets_a_duplicate_marker() -> None:
+def test_retried_put_gets_a_duplicate_marker_in_its_clock() -> None:
     node = replica(B)
     told = minted(node.on_mint("co", again(), NOW_MS))
     assert told.states == [node.maps[OWNED][b"k"]] and has_marks(told.states[0])
@@ -174,7 +176,7 @@ def test_ordinary_put_gets_no_duplicate_marker() -> None:
     assert not has_marks(put(replica(), b"k", b"v"))
 
 
-def test_put_recognised_by_its_duplicate_marker_is_not_minted_again() -> None:
+def test_put_recognised_by_its_duplicate_marker_is_not_applied_again() -> None:
     node = replica(C)
     node.on_merge("co", merge_of(b"k", replaced_by(SECOND)))
     before = node.maps[OWNED][b"k"]
@@ -196,7 +198,9 @@ def test_late_retry_does_not_bring_back_an_overwritten_value() -> None:
 
 
 @pytest.mark.parametrize("has_read", [True, False])
-def test_put_that_was_overwritten_at_a_stand_in_hides_its_retry_at_an_owner(has_read) -> None:
+def test_put_that_was_overwritten_at_a_fallback_replica_hides_its_retry_at_an_owner(
+    has_read,
+) -> None:
     """No node ever holds both versions, because the stand-in delivers only the overwrite."""
     stand_in = replica(A, owned=())
     first = put(stand_in, b"k", b"old", put_id=PUT, hint_for=B)
@@ -207,7 +211,7 @@ def test_put_that_was_overwritten_at_a_stand_in_hides_its_retry_at_an_owner(has_
     assert list(read(owner.maps[OWNED][b"k"]).values()) == [b"new"]
 
 
-def test_context_of_a_chain_of_puts_at_a_stand_in_stops_growing() -> None:
+def test_context_of_a_chain_of_puts_at_a_fallback_replica_stops_growing() -> None:
     stand_in, context = replica(A, owned=()), None
     for i in range(3 * MAX_IDLE_MARKS):
         put_id = (NOW_MS + i).to_bytes(6, "big") + b"chance...."
@@ -217,7 +221,7 @@ def test_context_of_a_chain_of_puts_at_a_stand_in_stops_growing() -> None:
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_second_mint_that_overwrote_its_successor_is_visible_beside_a_sibling() -> None:
+def test_late_duplicate_of_a_put_stays_visible_if_it_overwrote_the_newer_value() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -229,7 +233,7 @@ def test_second_mint_that_overwrote_its_successor_is_visible_beside_a_sibling() 
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_correction_is_sent_once_to_reachable_owners_when_logged() -> None:
+def test_key_with_an_outdated_duplicate_is_sent_once_to_reachable_replicas_after_logging() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))
@@ -243,6 +247,6 @@ def test_correction_is_sent_once_to_reachable_owners_when_logged() -> None:
     assert node.corrections(owners, frozenset()) == [], "it is sent only once"
 
 
-def test_put_with_the_context_of_a_marked_put_replaces_both_mints() -> None:
+def test_put_with_the_context_of_a_retried_put_replaces_both_of_its_versions() -> None:
     assert Minted([SECOND], []).clocks == [clock_of(SECOND)]
     assert read(merge(FIRST, replaced_by(SECOND))) == {dot("c", 1): b"new"}

@@ -37,7 +37,7 @@ EXPIRING = VALUE._replace(expiry_ms=900)
         ([], 0),
     ],
 )
-def test_state_is_dead_once_all_its_versions_are_dead(
+def test_key_is_garbage_once_all_its_versions_are_deleted_or_expired(
     versions: list[object], since_ms: int
 ) -> None:
     held = decode(state(*versions))  # type: ignore[arg-type]

@@ -170,7 +170,7 @@ def _purge(held: bytes) -> bytes:
 
 @pytest.mark.extended
 @given(histories)
-def test_replaced_lists_every_version_that_a_merge_dropped(history: History) -> None:
+def test_list_of_replaced_versions_has_every_version_that_a_merge_dropped(history: History) -> None:
     for (a, _), (b, _) in product(history.states[-6:], repeat=2):
         after = merge(a, b)
         gone = sorted(shown(a).keys() - shown(after).keys())
@@ -178,7 +178,7 @@ def test_replaced_lists_every_version_that_a_merge_dropped(history: History) -> 
         assert _ids(replaced(a, None)) == set(_put_ids(a).items())
 
 
-def test_replaced_finds_the_dropped_version_of_a_simple_state(
+def test_overwritten_version_of_a_single_version_state_is_listed_as_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     old = state(version(dot("a", 1), b"v1"))
@@ -192,7 +192,7 @@ def test_replaced_finds_the_dropped_version_of_a_simple_state(
     assert replaced(old, other) == replaced(old, None)
 
 
-def test_replaced_ignores_a_clock_that_is_ahead_of_the_version() -> None:
+def test_no_version_is_listed_as_replaced_if_only_the_clock_advances() -> None:
     both = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2)])
     after = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2), dot("a", 3)])
     assert replaced(both, after) == []

@@ -198,7 +198,7 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
-def test_latest_dot_of_a_node_is_from_its_newest_key_epoch() -> None:
+def test_latest_dot_of_a_node_is_from_its_newest_writer_id() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
         version(dot("a", 1, key_epoch=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]
@@ -220,7 +220,7 @@ def test_versions_match_the_reference_model_in_random_histories(history: History
 
 
 @given(histories)
-def test_fast_path_and_general_path_give_the_same_mint(history: History) -> None:
+def test_shortcut_and_general_path_create_the_same_version(history: History) -> None:
     for held, at, context, content in history.mints:
         assert mint(held, at, context, content) == _mint_by_merge(held, at, context, content)
 
@@ -251,7 +251,7 @@ def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
 
 @pytest.mark.extended
 @given(histories)
-def test_own_dot_agrees_with_the_clock(history: History) -> None:
+def test_latest_dot_of_a_node_incarnation_agrees_with_the_version_vector(history: History) -> None:
     for held, _ in history.states[-4:]:
         for name in "abc":
             for run in range(1, history.runs + 1):

@@ -52,7 +52,7 @@ def test_simple_state_is_a_fixed_header_followed_by_its_value() -> None:
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_state_with_a_clock_ahead_of_its_version_is_not_simple() -> None:
+def test_state_whose_clock_is_ahead_of_its_version_does_not_qualify_for_shortcuts() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -273,7 +273,7 @@ def test_hiding_and_purging_keep_clock_and_digest(history: History) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=6))
-def test_seen_covers_exactly_its_dots(pairs: list[tuple[str, int]]) -> None:
+def test_clock_built_from_dots_covers_exactly_those_dots(pairs: list[tuple[str, int]]) -> None:
     dots = {dot(letter, counter) for letter, counter in pairs}
     found = decode_clock(seen(*dots))
     universe = {Dot(writer(letter), n) for letter in "abc" for n in range(1, 6)}
