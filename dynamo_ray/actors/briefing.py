@@ -1,4 +1,4 @@
-"""A member's brief status for commands that poll, whose size does not grow with the cluster.
+"""A node's or coordinator's short status for polling, which does not grow with the cluster.
 
 It has only the parts of the member's view that differ from the caller's. The functions are pickled
 by value, so that they also run in members of older releases.
@@ -28,7 +28,7 @@ def digests(view_rows: list[Any]) -> list[bytes]:
 
 
 def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
-    """Return the brief status of `actor`. `known` has the digests of the caller's view."""
+    """Return the short status of `actor`. `known` has hashes of the caller's membership view."""
     status = actor.describe()
     answer = {name: status[name] for name in FIELDS if name in status} | {"time": time.time()}
     if "view" in status:
@@ -43,7 +43,7 @@ def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
 
 
 def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:
-    """Pass a view to `actor`, unless its own clock is past `deadline`."""
+    """Pass a membership view to `actor`, unless its clock is past `deadline` (Unix seconds)."""
     if time.time() < deadline:
         actor.learn(view_rows)
 

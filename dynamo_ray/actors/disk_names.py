@@ -1,4 +1,4 @@
-"""The file that names a machine's disk, in a cluster that was created with `spread`. Needs no Ray.
+"""The file that identifies a machine's disk, in a cluster created with `--spread`. Needs no Ray.
 
 The file is in the cluster's data directory, beside the nodes' directories, so the name follows the
 data. A name is partly random, so an empty disk never gets the name of a lost one.
@@ -33,7 +33,7 @@ def name_in(folder: Path) -> str:
 
 
 def inspect(folder: Path, give_name: str = "") -> Disk:
-    """Describe the disk that has `folder`. If it has no name, first name it `give_name`."""
+    """Describe the disk that holds `folder`. A disk without a name file gets `give_name`."""
     try:
         if give_name and not name_in(folder):
             write_private(folder / NAME_FILE, f"{give_name}\n", overwrite=False)
@@ -62,7 +62,7 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """Delete a disk's name unless a node has a directory there, and then `folder` if empty."""
+    """Delete the disk's name file unless `folder` holds node data; then `folder`, if empty."""
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):

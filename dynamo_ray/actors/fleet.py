@@ -97,7 +97,7 @@ class ClusterInfo:
 
 
 def known_machines(info: ClusterInfo) -> list[Machine]:
-    """Return the machines that can hold a cluster's data and that answer, without new disks."""
+    """Return the responsive machines that are labelled for the cluster or hold one of its disks."""
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 
@@ -107,7 +107,7 @@ def default_homes(info: ClusterInfo) -> dict[str, str]:
 
 
 def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
-    """Return {coordinator: its machine} as the ring requires, or {} if the pool's size is fixed."""
+    """Return {coordinator: machine}, one per storage node; {} if the user fixed their number."""
     return default_homes(info) if pool_setting.is_automatic(info.config.cluster_id) else {}
 
 
@@ -239,7 +239,7 @@ def locate(cluster: str) -> ClusterInfo:
 
 
 def survey(cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
-    """Return the cluster with the merged view of its nodes, and their brief statuses by name."""
+    """Query all nodes; return (cluster info with their merged views, short status by node)."""
     place = locate(cluster)
     described = brief(members(cluster, NODE), place.view, POLL_S)
     return replace(place, view=merged(place.view, described.values())), described
@@ -260,7 +260,7 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return brief statuses by name, whose views have only what differs from `known`."""
+    """Return each actor's short status, with only the membership rows that differ from `known`."""
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)
@@ -268,7 +268,7 @@ def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str,
 
 
 def answering(cluster: str, role: str, names: Iterable[str]) -> set[str]:
-    """Return those of the members `names` whose processes answer."""
+    """Return the subset of `names` whose actors answer a Ray call."""
     calls = {}
     for name in names:
         with contextlib.suppress(ClusterNotFoundError):
@@ -290,7 +290,7 @@ def publish(cluster: str, view: View) -> None:
 def publish_within(
     cluster: str, view: View, statuses: Mapping[str, Mapping[str, Any]], within_s: float
 ) -> None:
-    """Send a view to the serving nodes. Each ignores it from `within_s` after its brief status."""
+    """Send a view to the nodes, which discard it if their `statuses` are over `within_s` old."""
     rows, calls = view.to_rows(), {}
     for name, one in statuses.items():
         if one["state"] in SERVING:
@@ -321,7 +321,7 @@ def dir_for_new_node(
 
 
 def check_release(machine: str, view: View) -> None:
-    """Refuse a machine whose release would misread what the cluster's nodes send to it."""
+    """Raise BadRequestError if the dynamo-ray installed on `machine` is too old for the cluster."""
     needed = min(map(published_level, view.nodes().values()), default=0)
     found = placement.do_on(machine, installed, None, is_slow=True)  # it starts a second process
     if found.get("installed_level", needed) < needed:

@@ -1,6 +1,6 @@
 """The loop that adds and replaces nodes as machines come and go (core/membership/following.py).
 
-Only the leader looks at machines and nodes. The others read the setting and the journal.
+Only the leader looks at machines and nodes. Other coordinators only read its journal.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class FollowingLoop:
         self._failures: list[str] = []
 
     def status(self) -> dict[str, Any]:
-        """Return this loop's part of the coordinator's status. Any thread may call this."""
+        """Return the `--follow-machines` section of the coordinator's status. Thread-safe."""
         if not self._replace_after_s:
             return {"following": {}}
         journal = self._follower.journal
@@ -59,7 +59,7 @@ class FollowingLoop:
         return {"following": report | {"age_s": round(time.monotonic() - since, 1)}}
 
     def run(self) -> None:
-        """Run rounds until the coordinator is stopping."""
+        """Check Ray's machines periodically, until the coordinator is stopping."""
         pause_s = BUSY_POLL_S
         while not self._stopping.wait(pause_s):
             began, has_acted, problem = time.thread_time(), False, ""
@@ -75,7 +75,7 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """Run one round, and return whether it has changed the cluster."""
+        """Check Ray's machines once, if leader. Return whether that has changed the cluster."""
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

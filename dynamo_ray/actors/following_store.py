@@ -15,7 +15,7 @@ NAMESPACE = b"dynamo_ray/following"
 
 
 def read_setting(cluster_id: bytes) -> float | None:
-    """Return the seconds after which a machine is replaced: 0 if off, None if never set."""
+    """Return the seconds until a lost machine is replaced: 0 if disabled, None if never set."""
     value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     return float(value) if value else None
 

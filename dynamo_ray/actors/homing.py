@@ -1,4 +1,4 @@
-"""Brings members back to their machines, where Ray's own restarts cannot.
+"""Restarts nodes and coordinators on their assigned machines, where Ray's own restarts cannot.
 
 - In a cluster created with `spread`, actors are pinned to Ray node ids, which change whenever Ray
   restarts on a machine. Such an actor is created anew on the Ray node that has its disk now.
@@ -40,7 +40,7 @@ class Repair(NamedTuple):
 
 
 def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
-    """Poll for members that are not on their machines, until the coordinator `me` is stopping."""
+    """Periodically move displaced actors back to their machines. Runs in the coordinator `me`."""
     since: dict[str, float] = {}
     earlier = 0
     # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
@@ -59,7 +59,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return the repairs that are needed now and that fall to the coordinator `me`."""
+    """Return the actor restarts and pool changes that the coordinator `me` should make now."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []
@@ -87,7 +87,7 @@ def needed(cluster: str, me: str) -> list[Repair]:
 
 
 def _share_addresses(info: ClusterInfo) -> None:
-    """Pass new addresses on through Ray, because gossip cannot if all of them have changed."""
+    """Distribute node addresses through Ray, because gossip fails if all addresses changed."""
     cluster = info.config.name
     nodes = fleet.members(cluster, NODE)
     for name in fleet.answering(cluster, NODE, random.sample([*nodes], min(len(nodes), SAMPLE))):
@@ -98,7 +98,7 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
-    """Yield a restart for each silent member whose disk is now on another Ray node."""
+    """Yield a restart for each unresponsive member whose disk is now on another Ray node."""
     cluster = info.config.name
     nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}

@@ -41,7 +41,7 @@ class MachineLogs(NamedTuple):
 
 
 def register(cluster: str, member: str) -> None:
-    """Record that this Ray worker runs a member, and give its log lines a time and a level."""
+    """Record which member this Ray worker runs, and add time and severity to its log lines."""
     import ray
 
     if logging.lastResort:
@@ -52,7 +52,7 @@ def register(cluster: str, member: str) -> None:
 
 
 def record(temp_dir: str, cluster: str, member: str, worker: str) -> None:
-    """Register a worker's log file as a member's, and forget the member's oldest processes."""
+    """Record that a Ray worker's log belongs to `member`, and drop the oldest such records."""
     for log in Path(temp_dir).glob(f"session_[0-9]*/logs/worker-{worker}-*.err"):
         folder = log.parent / "dynamo_ray" / cluster / member
         folder.mkdir(parents=True, exist_ok=True)

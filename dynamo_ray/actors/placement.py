@@ -109,7 +109,7 @@ _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one i
 
 @contextmanager
 def short_waits() -> Iterator[None]:
-    """Make this thread wait only SHORT_INSPECT_S for the tasks that look at disks."""
+    """Shorten this thread's timeout for Ray tasks that inspect disks to SHORT_INSPECT_S."""
     token = _inspect_s.set(SHORT_INSPECT_S)
     try:
         yield
@@ -118,7 +118,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the machines that answer and whose disk has a name in the data directory `folder`."""
+    """Return the responsive machines that have a disk name file in the data directory `folder`."""
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -130,7 +130,7 @@ def named_disks(folder: str) -> list[Machine]:
 def spread_machines(
     folder: str, copies: int = 0, only: Collection[str] | None = None
 ) -> list[Machine]:
-    """Return the machines of a cluster created with `spread`, with names chosen for new disks.
+    """Return the machines of a `--spread` cluster, proposing a name for each disk that has none.
 
     Writes nothing. `copies` is the number of machines that a new cluster needs. `only` has the ids
     of the Ray nodes whose disks may count as new (default: all).
@@ -147,7 +147,7 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Write the names of those `machines` that are new, and return all named disks."""
+    """Write a name file to each new machine's disk. Return all machines whose disk has one."""
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()
@@ -158,7 +158,7 @@ def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
 
 
 def name_disks(folder: str, machines: Sequence[Machine]) -> None:
-    """Write the names of all `machines` that are new, or of none. Raises DataDirectoryError."""
+    """Write a name file to every new machine's disk, or roll back and raise DataDirectoryError."""
     if not (new := [one for one in machines if one.is_new]):
         return
     named = {one.name for one in try_to_name(folder, new)}
@@ -175,7 +175,7 @@ def name_disks(folder: str, machines: Sequence[Machine]) -> None:
 
 
 def forget_disks(folder: str) -> None:
-    """Make the next discovery look at every disk again."""
+    """Clear the cached disk inspections for the data directory `folder`."""
     _disks.pop(folder, None)
 
 
@@ -197,7 +197,7 @@ def _inspected(folder: str) -> list[RayNode]:
 
 
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
-    """Inspect the disks of Ray nodes. `names` maps each id to a name for a new disk, if any."""
+    """Inspect disks in Ray tasks. `names` is {Ray node id: name to give an unnamed disk, or ""}."""
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}
     answers = replies(calls, _inspect_s.get())

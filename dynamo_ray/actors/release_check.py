@@ -32,7 +32,7 @@ _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return the release, level, machine name and encryption mode of the member that runs this.
+    """Return this member's release, feature level, machine name and encryption mode.
 
     `label` is the Ray label that holds the machine's name.
     """

@@ -52,7 +52,7 @@ class ObservedCluster:
 
     @property
     def outdated(self) -> set[str]:
-        """The members that are known to have another config than new actors get."""
+        """The names of the members that still run with an outdated cluster config."""
         return {name for name, one in self.configs.items() if one != self.place.config}
 
     def aiming_at(self, config: ClusterConfig) -> ObservedCluster:

@@ -14,14 +14,14 @@ from dynamo_ray.redis.admin.status import redis_status as redis_status
 
 
 class MergedValue(Protocol):
-    """The merge of a key's siblings, which a plain put of the backup's bytes would not restore."""
+    """A value that readers compute by merging siblings (a CRDT), and how to restore it."""
 
     @property
     def identity(self) -> Hashable:
-        """Equal for values that look the same to readers."""
+        """A comparison key, which is equal for two values if readers see the same contents."""
 
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
-        """Return the payload and dot of a write after which `state` reads as this value."""
+        """Return the payload and dot of a write that resets the key's `state` to this value."""
 
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value

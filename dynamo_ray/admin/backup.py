@@ -1,7 +1,8 @@
 """Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
 A finished backup contains every write that W nodes acknowledged before the backup began. Each exact
-key is saved as it was at some moment during the backup. See admin/restore.py for restoring.
+(linearizable) key is saved as it was at some moment during the backup. See admin/restore.py for
+restoring.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ async def create(
     on_progress: OnProgress,
     exact: bool = True,
 ) -> Backup:
-    """Back up the cluster to the path or URI `where`, including exact keys if `exact` is set.
+    """Back up the cluster to the path or URI `where`; with `exact`, also linearizable keys.
 
     `version` is the release number to record in the backup. Raises UnavailableError if too few
     nodes answer, and BackupError if writing fails. Both leave an unfinished backup behind.

@@ -1,4 +1,4 @@
-"""Listing and reading the exact keys of a whole cluster."""
+"""Listing and reading the exact (linearizable) keys of a whole cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ RETRY_FOR_S, PAUSE_S = 15.0, 0.2
 
 
 class Values:
-    """Reads and restores exact keys in batches, retrying transient failures for a limited time."""
+    """Reads and restores linearizable keys in batches, retrying transient failures for a while."""
 
     def __init__(self, session: Session) -> None:
         traffic = FlowControl(session)
@@ -57,7 +57,7 @@ class Values:
         )
 
     async def put(self, rows: Sequence[ExactRow]) -> None:
-        """Give exact keys the values and lifetimes of `rows`, whatever they hold."""
+        """Overwrite linearizable keys unconditionally with the values and TTLs of `rows`."""
         puts = [
             ExactWrite(row.key, row.value, Kind.PUT, None, min(row.left_ms, TTL_MAX_MS))
             for row in rows
@@ -128,7 +128,7 @@ async def keys_of(
     """Yield a partition's exact keys, in batches small enough to read in one request.
 
     Raises UnavailableError unless a majority of the owners can list the keys. If the reason is that
-    they have lost their votes, and `lost` is given, adds the partition to `lost` instead.
+    they have lost their Paxos state, and `lost` is given, adds the partition to `lost` instead.
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.

@@ -12,7 +12,7 @@ STALE = "Ray's machines are not being checked, so no node is added or replaced; 
 
 @dataclass(frozen=True, slots=True)
 class FollowingStatus:
-    """Whether a cluster follows Ray's machines, and what it has done or is waiting for.
+    """The status of automatic node changes as Ray's machines come and go (`--follow-machines`).
 
     `replace_after_s` is 0 if following is off. `done` holds the latest changes as (Unix time,
     sentence), and `waiting` a sentence for each change that is under way or held back.

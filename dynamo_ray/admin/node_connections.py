@@ -99,9 +99,9 @@ class NodeConnections:
     async def ask_owner(
         self, node: bytes, epoch: bytes, message: Any, timeout_s: float = ANSWER_S
     ) -> Any:
-        """Send `message` to an owner, and return the decoded reply, or None on failure.
+        """Send `message` to a replica, and return the decoded reply, or None on failure.
 
-        The owner refuses the message if its own epoch differs from `epoch`.
+        The replica refuses it unless `epoch` matches its own version of the partition's owners.
         """
         connection = self._connections.get(node)
         expires_ms = connection.remote_expiry(int(timeout_s * 1000)) if connection else 0

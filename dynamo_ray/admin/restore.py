@@ -154,7 +154,7 @@ _Work = Callable[[_Batch], Coroutine[Any, Any, None]]
 
 
 class _Restorer:
-    """Restores the ordinary keys and shared values of a backup."""
+    """Restores a backup's eventually consistent keys, including CRDTs."""
 
     def __init__(
         self,
@@ -172,7 +172,7 @@ class _Restorer:
         self._partition = self._bytes = 0
 
     async def run(self, reader: Reader | None = None) -> RestoreResult:
-        """Overwrite what `reader` finds, or merge if there is no reader."""
+        """Merge the backup into the cluster or, given a `reader`, overwrite the current values."""
         tasks: set[asyncio.Task[None]] = set()
         try:
             async for partition, saved in self._source.states():
@@ -192,7 +192,7 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return the current states of the keys `saved`, and count the partition's other keys."""
+        """Read the backed-up keys `saved` from the cluster; count keys that the backup lacks."""
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):
@@ -257,7 +257,7 @@ class _Restorer:
         yield from batches.values()
 
     async def _at_owners(self, batch: _Batch, work: _Work) -> None:
-        """Call `work` with the batch, and again with its keys' new owners if those have changed."""
+        """Call `work(batch)`. If the ring has changed, regroup the keys by replicas and retry."""
         retries, left = StaleRingRetries(), [batch]
         while left:
             part = left.pop()
@@ -291,7 +291,7 @@ class _Restorer:
             raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
 
     async def _fetch(self, held: dict[bytes, bytes], batch: _Batch) -> None:
-        """Merge the owners' states of the batch's keys into `held`."""
+        """Read the batch's keys from their replicas, and merge the versions into `held`."""
         message = Fetch(batch.keys, batch.partitions)
         answers = await self._ask_all(batch.owners, batch.epoch, message)
         fetched = [answer for answer in answers if isinstance(answer, Fetched)]

@@ -1,9 +1,9 @@
-"""Restores the exact keys of a backup. Each write gives its key a higher version number.
+"""Restores the linearizable keys of a backup. Each write gives its key a higher version number.
 
-A composite (dynamo_ray/add_ons.py) is selected by its root, and restored as a whole: first its
-parts, and last its root. So an interrupted restore leaves no root that leads to the wrong parts,
-and a repetition finds what is left to do. An overwrite also deletes the parts that the backup
-lacks.
+A multi-key object (dynamo_ray/add_ons.py) is selected by its root key, and restored as a whole:
+first its parts, and last its root. So an interrupted restore leaves no root that leads to the wrong
+parts, and a repetition finds what is left to do. An overwrite also deletes the parts that the
+backup lacks.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
 
 
 class ExactRestorer:
-    """Restores the exact keys of a backup. `roots` is the result of `roots_in`."""
+    """Restores the linearizable keys of a backup."""
 
     def __init__(
         self,
@@ -113,9 +113,9 @@ class ExactRestorer:
             (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
 
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
-        """Handle the keys that the backup lacks.
+        """In an overwrite, count or delete the partition's keys that are not in the backup.
 
-        In a dry run, return those of `saved` that the owners would refuse because of a tombstone.
+        In a dry run, return the keys of `saved` that a newer tombstone would keep deleted.
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
@@ -210,7 +210,7 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether the value would have expired by now. A part lasts as long as its root."""
+        """Return whether the saved TTL has run out. Never true for parts of a multi-key object."""
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

@@ -45,23 +45,23 @@ class RestoreCounts:
     """The numbers of keys by what a restore did to them, or by what it would do in a dry run."""
 
     restored: int = 0
-    """They got the backup's value, and had none or an older one."""
+    """Keys that got the backup's value, and had none or an older one."""
     overwritten: int = 0
-    """They got the backup's value in place of another one. Only with `overwrite`."""
+    """Keys that got the backup's value in place of another one. Only with `overwrite`."""
     present: int = 0
-    """They had the backup's value already."""
+    """Keys that had the backup's value already."""
     stay_deleted: int = 0
-    """They were deleted or have expired since the backup, and stay so. Never with `overwrite`."""
+    """Keys deleted or expired since the backup, which stay absent. Never with `overwrite`."""
     keep_newer: int = 0
-    """They were changed since the backup, and keep their value. Never with `overwrite`."""
+    """Keys changed since the backup, which keep their value. Never with `overwrite`."""
     merged: int = 0
-    """They now have both the backup's value and their own. Never with `overwrite`."""
+    """Keys that now have both the backup's value and their own. Never with `overwrite`."""
     deleted: int = 0
-    """The backup has a later delete, or they were parts of something that was overwritten."""
+    """Keys deleted by a newer tombstone in the backup, or as parts of an overwritten object."""
     without_value: int = 0
-    """The backup has only a tombstone or an expired value for them."""
+    """Keys for which the backup has only a tombstone or an expired value."""
     only_in_cluster: int = 0
-    """They keep a value because the backup has none for them. Counted only with `overwrite`."""
+    """Keys that keep a value because the backup has none. Counted only with `overwrite`."""
 
     @property
     def not_restored(self) -> int:
@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """The numbers of keys by how their histories in the backup and in the cluster are related."""
+    """Counts keys by whether the backup's version is new, newer, concurrent or already known."""
 
     new: int = 0
     newer_in_backup: int = 0
@@ -96,7 +96,7 @@ class DryRunCounts:
 # Programs compare results with ones that they construct, so later fields are not compared.
 @dataclass(slots=True)
 class ExactRestoreResult:
-    """The part of a RestoreResult that is about exact keys."""
+    """The part of a RestoreResult that is about exact (linearizable) keys."""
 
     keys: int = 0
     written: int = 0
@@ -129,7 +129,7 @@ class RestoreResult:
 
     @property
     def selected(self) -> int:
-        """The number of the backup's keys of all kinds that have the prefix."""
+        """The number of the backup's keys, of all kinds, that match the restore's `prefix`."""
         return self.keys + (self.exact.keys if self.exact else 0)
 
     @property

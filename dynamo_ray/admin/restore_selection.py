@@ -16,7 +16,7 @@ EXAMPLES = 5
 
 
 def own_prefix(key: bytes) -> bytes:
-    """Return the longest prefix that selects an exact key.
+    """Return the most specific restore prefix that still selects the linearizable key `key`.
 
     A LangGraph thread or first_seen set counts as a folder, so that `t1/` selects `t1` without
     `t10`.
@@ -25,22 +25,22 @@ def own_prefix(key: bytes) -> bytes:
 
 
 def selects(prefix: bytes, key: bytes) -> bool:
-    """Return whether `prefix` selects an exact key."""
+    """Return whether a restore limited to `prefix` includes the linearizable key `key`."""
     return key.startswith(prefix) or (prefix[:-1] == key and prefix == own_prefix(key))
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether an unselected exact key has the column types of rows that `prefix` selects."""
+    """Return whether `key` is outside `prefix`, but stores the schema of dataset rows inside it."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)
 
 
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
-    """Return a sentence on what `prefix` selects, and a warning or "".
+    """Return (a summary of the backup's keys that match `prefix`, a warning or "").
 
-    The warning is for a prefix that names one thread or set, but selects others too. Raises
-    BackupRefusedError if a file of the backup is damaged.
+    The warning is for a prefix that names one LangGraph thread or first_seen set, but selects
+    others too. Raises BackupRefusedError if a file of the backup is damaged.
     """
     count, first = 0, list[bytes]()
     try:

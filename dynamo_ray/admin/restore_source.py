@@ -18,18 +18,18 @@ T = TypeVar("T")
 
 
 class Source:
-    """A verified backup, as seen by a cluster with this number of `partitions`."""
+    """Reads a verified backup, regrouping its keys into the target cluster's `partitions`."""
 
     def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
         self.backup, self.prefix, self.partitions = backup, prefix, partitions
         self._folder = folder
 
     def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
-        """Yield each partition with the states of its ordinary keys that have the prefix."""
+        """Yield (partition, {key: state}) for the eventually consistent keys under the prefix."""
         return self._by_partition(self.backup.files, self._read_states)
 
     def exact_rows(self) -> AsyncIterator[tuple[int, dict[bytes, ExactRow]]]:
-        """Yield each partition with all of its exact keys, whatever their prefix."""
+        """Yield (partition, {key: row}) for all linearizable keys, ignoring the prefix."""
         return self._by_partition(self.backup.exact_files, self._read_exact)
 
     def _read_states(self, partition: int) -> dict[bytes, bytes]:

@@ -1,4 +1,4 @@
-"""Decides what a restore writes to one ordinary key or shared value, and what it reports."""
+"""Decides what a restore writes to one eventually consistent key or CRDT, and what it reports."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class Decision(NamedTuple):
 
 
 class _Contents(NamedTuple):
-    """The part of a key that readers see, whatever its history."""
+    """A key's live values as readers see them, without its causal history."""
 
     versions: list[Version]
     shared: MergedValue | None
 
     @property
     def expiry_ms(self) -> int:
-        """When the last of the values expires, or 0 for never."""
+        """The Unix time in ms at which the key's last sibling expires, or 0 for never."""
         expiries = [one.expiry_ms for one in self.versions if not is_placeholder(one)]
         return max(expiries) if expiries and all(expiries) else 0
 
@@ -61,7 +61,7 @@ def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
 
 
 def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_ms: int) -> Decision:
-    """Return the write, under the id `writer`, that gives a key the backup's values `saved`."""
+    """Plan the write that replaces a key's current state `held` with the backup's, `saved`."""
     if held == saved and _is_plain(saved):
         return Decision(Outcome.PRESENT, False, saved)
     both = merge(held or saved, saved)
@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return what to report for a key that the backup lacks, or None if it has no value."""
+    """Return the outcome for a key that only the cluster has; None if it is deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     live = live_versions(held, now_ms)

@@ -71,10 +71,10 @@ class Reader:
     async def exact(
         self, partition: int, may_wait: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
-        """Yield pages of a partition's exact keys, as listed by a majority of its owners.
+        """Yield pages of a partition's linearizable keys, as listed by a majority of replicas.
 
         Yields TooFewOwners if no majority can list them. With `may_wait`, it first waits for
-        owners that are still recovering their votes.
+        owners that are still recovering their Paxos state.
         """
         _, owners, epoch = await self._owners_of(partition)
         machine = ExactListing(owners, epoch, may_wait)
@@ -82,7 +82,7 @@ class Reader:
             yield effect
 
     async def exact_keys(self) -> int:
-        """Estimate the number of exact keys in the cluster, from the nodes that answer."""
+        """Estimate the number of linearizable keys in the cluster, from the nodes that answer."""
         ring = self._nodes.ring
         statuses = await self._nodes.statuses([member.node for member in ring.members])
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
@@ -129,7 +129,7 @@ class Reader:
                 effects = machine.on_pages(by_node)
 
     async def _owners_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
-        """Connect to a partition's nodes, and return its current (stand-ins, owners, epoch)."""
+        """Connect to a partition's nodes; return (fallback replicas, owners, ownership epoch)."""
         ring = self._nodes.ring
         self._members |= {member.node: member for member in ring.members}
         nodes = ring.preference(partition)

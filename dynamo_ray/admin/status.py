@@ -111,7 +111,7 @@ class Status:
 
     @property
     def placement_problems(self) -> list[str]:
-        """A sentence for each kind of place that holds several copies without need."""
+        """Warnings about partitions whose replicas needlessly share a machine or a zone."""
         return [
             f"{count:,} of {self.partitions:,} partitions have copies that share a {place} without"
             f" need, so one failed {place} takes several of them; `dynamo-ray ring commit` spreads"
@@ -230,12 +230,12 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
 
 
 def _fast_path(answer: dict[str, Any]) -> dict[str, Any]:
-    """Derive the field `fast_path` from `lane`, which members of earlier releases report too."""
+    """Return {"fast_path": whether the member uses the C extension}, or {} if it does not say."""
     return {"fast_path": answer["lane"] == "native"} if "lane" in answer else {}
 
 
 def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
-    """Estimate the live keys of a node of an earlier release, which counts only its stored keys."""
+    """Add `live_keys` to the counts of an older node, using its stored keys as an estimate."""
     stored = counts.get("keys", 0)
     return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 

@@ -1,4 +1,4 @@
-"""Reads the version numbers of deleted exact keys, which neither a get nor a listing shows."""
+"""Reads the version numbers of deleted linearizable keys, which gets and listings do not show."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Inspection of the owners' votes on exact keys, and recovery after votes were lost.
+"""Inspection of the replicas' Paxos state ("votes") for linearizable keys, and loss recovery.
 
 If a majority of a partition's owners have lost their votes, acknowledged writes may be gone. The
 owners then stop voting until an operator accepts the loss. After that, they continue with the
@@ -70,7 +70,7 @@ class VoteComparison:
 async def votes_on(
     session: Session, credentials: Credentials, key: bytes
 ) -> tuple[int, list[Vote]]:
-    """Query the owners of an exact key. Return (its partition, what each owner has accepted)."""
+    """Return a linearizable key's partition, and the version that each replica has accepted."""
     retries = StaleRingRetries()
     with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         while True:
@@ -135,7 +135,7 @@ async def losses(cluster: ClusterInternals) -> Losses:
 
 
 async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Losses:
-    """Tell the nodes to give up on lost votes for exact keys, and to resume voting without them.
+    """Tell the nodes to accept that Paxos state was lost, and to resume voting without it.
 
     Waits up to `wait_s`, and returns which nodes still lack votes or are down. Changes nothing if
     any node is down. Raises BadRequestError if a node's release is too old for this request.

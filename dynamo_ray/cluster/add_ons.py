@@ -10,11 +10,11 @@ from dynamo_ray.redis.admin import port_changes
 
 
 class ClusterAddOns(port_changes.RedisMethods):
-    """A base of Cluster."""
+    """A base class that gives Cluster the methods of add-ons, such as `redis_url`."""
 
 
 class Port(Protocol):
-    """A port on which the coordinators serve another protocol."""
+    """Start and upgrade hooks for an extra port of the coordinators, such as the one for Redis."""
 
     def check_free(self, arguments: StartArguments, host: str, ray_address: str = "") -> None: ...
     def check_encryption(self, cluster_id: bytes, encrypt: str) -> None: ...

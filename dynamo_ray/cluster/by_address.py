@@ -42,7 +42,7 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
 
     Every key that W nodes acknowledged before the scan began is included. If W or more nodes do not
     answer, keys could be missing, so UnavailableError is raised. With `exact`, yields the exact
-    keys instead; a majority of each partition's owners must then answer.
+    (linearizable) keys instead; a majority of each partition's owners must then answer.
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:

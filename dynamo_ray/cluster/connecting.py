@@ -199,7 +199,7 @@ async def open_with_token(
 async def admin_session(
     arguments: ConnectArguments, members_only: bool = True
 ) -> AsyncIterator[tuple[Session, Credentials]]:
-    """Yield what the functions of admin/ need to reach a cluster, and disconnect on exit."""
+    """Connect to a cluster, yield (session, credentials) for admin requests, then disconnect."""
     client, token = await open_with_token(arguments, members_only)
     try:
         yield client.session, credentials_of(token)
@@ -303,7 +303,7 @@ def connect_args(
 async def _connect_first(
     arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Connect to the first location of the cluster that answers; return (session, location)."""
+    """Try the cluster's candidate addresses in order; return (session, location that answered)."""
     if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"

@@ -212,7 +212,7 @@ def write_dataset(
 
 
 def _resolved(codec: AnyCodec | None) -> AnyCodec | None:
-    """Return the name of a basic codec, or else the Codec. Tasks may not resolve annotations."""
+    """Resolve `codec` in the driver, since Ray tasks may be unable to evaluate type annotations."""
     if codec is None:
         return None
     found = codec_named(codec)
@@ -411,7 +411,7 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return the `value` of each row of a key. `shared` of its `siblings` are shared values."""
+    """Return one value per dataset row of a key. `shared` counts its siblings that are CRDTs."""
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]
         return [stored] if read.siblings == LIST else stored

@@ -141,7 +141,7 @@ def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> Non
 def _nodes_by_machine(
     stopped: StoppedCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
-    """Return the value of `StoredCluster.deleting`, given the `own_views` of each machine."""
+    """Return {machine: names of the nodes to delete there, or None if they are deleted}."""
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
     if (stored := read_stored(stopped.folder)) and stored.deleting:
         return {**nodes, **stored.deleting}
@@ -158,7 +158,7 @@ def _save_progress(stopped: StoppedCluster, left: dict[str, list[str] | None]) -
 
 
 def own_views(folder: Path, cluster_id: bytes) -> list[Any]:
-    """Return the rows of the view of each node in `folder` that is known to be of this cluster."""
+    """Return the serialised membership view of each of this cluster's nodes in `folder`."""
     own = (node for node in node_folders(folder) if _cluster_of(node) == cluster_id)
     return [(read_view(node) or View()).to_rows() for node in own]
 

@@ -52,7 +52,7 @@ class StoredCluster:
     spread: bool = False  # its machines are named by their disks, not by Ray labels
     follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off
     deleting: dict[str, list[str] | None] = field(default_factory=dict)
-    """Once a deletion has begun: the ring's nodes on each machine, or None where it is done."""
+    """The progress of a deletion: {machine: its nodes to delete, or None if they are deleted}."""
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
@@ -97,7 +97,7 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
 
 
 def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
-    """Call `keep(folder, *args)` here, or else on Ray's nodes. Return why that failed, or ""."""
+    """Save a setting by `keep(folder, *args)`, locally or on Ray's nodes. Return an error or ""."""
     why = "it is on no Ray node"
     for folder in sorted(folders):
         try:
@@ -111,7 +111,7 @@ def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any
 
 
 def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[Path]:
-    """Return a running cluster's data directory, as its nodes and its profile name it."""
+    """Return the paths of a cluster's data directory, from node statuses and the local profile."""
     profile = load_profile(cluster)
     saved = [Path(profile.data_dir)] if profile and profile.data_dir else []
     return {*actors.fleet.data_dirs(statuses), *saved}

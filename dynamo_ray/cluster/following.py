@@ -21,7 +21,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return `stored` with the setting that the cluster will start with."""
+    """Return `stored` with the `follow_machines` value that the cluster will start with."""
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
@@ -30,13 +30,13 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 
 def publish(stored: StoredCluster) -> None:
-    """Pass the setting of a starting cluster to Ray."""
+    """Write a starting cluster's `follow_machines` setting to Ray's key-value store."""
     if stored.follow_machines or read_setting(stored.config.cluster_id):
         write_setting(stored.config.cluster_id, stored.follow_machines)
 
 
 def change(cluster: str, replace_after_s: float) -> None:
-    """Change the setting of a running cluster. 0 switches following off."""
+    """Set the seconds after which a running cluster replaces a lost machine; 0 disables it."""
     info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)

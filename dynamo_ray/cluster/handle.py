@@ -82,14 +82,15 @@ class Cluster(NodeChanges, ClusterAddOns):
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
         """Yield all keys in pages, each key once, including deleted keys.
 
-        With `exact`, yield the exact keys instead. Raises UnavailableError if too few nodes answer.
+        With `exact`, yield the linearizable keys instead. Raises UnavailableError if too few nodes
+        answer.
         """
         return scan(self.addresses, self.token, exact=exact)
 
     def backup(self, uri: str | os.PathLike[str], *, exact: bool = True) -> str:
         """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
 
-        With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
+        With `exact=False`, linearizable keys are left out. Raises UnavailableError if too few nodes
         answer, and BackupError if the folder cannot be written.
         """
         arguments = arguments_for(self.addresses, self.token)

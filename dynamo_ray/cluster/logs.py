@@ -22,7 +22,7 @@ def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
 
 
 def logs_through_ray(cluster: str, member: str, ray_address: str) -> Logs:
-    """Search every Ray node, because a member may have run on several."""
+    """Collect a member's logs from every Ray node, because it may have run on several."""
     from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 
     attach_ray(ray_address)

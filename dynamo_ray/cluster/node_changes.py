@@ -1,7 +1,7 @@
 """Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
 A command only writes transfer requests into the view and polls for progress. The owners move their
-slots themselves (core/repair/transfer_source.py), so an interrupted command is harmless and can be
+data themselves (core/repair/transfer_source.py), so an interrupted command is harmless and can be
 rerun. Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 
@@ -42,9 +42,9 @@ POLL_S, POLL_S_MAX = 0.2, 2.0
 
 @dataclass(frozen=True, slots=True)
 class Transfers:
-    """The progress of slot moves, as reported while nodes are added, drained or replaced.
+    """The progress of partition transfers, while nodes are added, drained or replaced.
 
-    `left` counts the slots still to move. `giving` maps each source's name to the status of its
+    `left` counts the replicas still to move. `giving` maps each source's name to the status of its
     moves (docs/operating/nodes.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
@@ -62,7 +62,7 @@ def no_progress(transfers: Transfers) -> None:
 
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
-    """Query the cluster `name`; return (slot owners, progress of transfers, node statuses)."""
+    """Query the cluster `name`; return (replica placement, transfer progress, node statuses)."""
     place, described = actors.fleet.survey(name)
     placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
@@ -72,9 +72,9 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 
 
 def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
-    """Request the slot transfers that would balance the ring, and return their number.
+    """Request the partition transfers that would balance the ring, and return their number.
 
-    Does nothing and returns 0 while other slots are moving. Unless `forced` is set, raises
+    Does nothing and returns 0 while other transfers run. Unless `forced` is set, raises
     UnsafeChangeError if a partition that would move has fewer than W live copies.
     """
     placement, _, described = observe(name)
@@ -331,8 +331,8 @@ class NodeChanges:
         """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
         With the default weight of 0, all its data moves. The node stays a member and can still be a
-        stand-in. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a partition has
-        fewer than W live copies and `force` is false.
+        fallback replica. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
+        partition has fewer than W live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight = float(plain_number("weight", weight))

@@ -1,4 +1,4 @@
-"""Planning of node changes: which slots a change would move, or why it is impossible.
+"""Planning of node changes: which partition replicas would move, or why a change is impossible.
 
 This module contacts no member and changes nothing, so a dry run shows exactly what the command
 would do. A planner is a function that takes the ring and each node's status, and returns a Plan.
@@ -62,7 +62,7 @@ def weight_planner(name: str, weight: float) -> Planner:
     """Return a function that plans changing a node's weight. Weight 0 drains the node.
 
     That function raises BadRequestError if the change is invalid. It raises UnavailableError if the
-    node does not answer, because only the node itself can hand over its slots.
+    node does not answer, because only the node itself can hand over its partitions.
     """
     weight = _weight(weight)
 
@@ -88,7 +88,7 @@ def weight_planner(name: str, weight: float) -> Planner:
 
 
 def balance_planner(known: Plan | None = None) -> Planner:
-    """Return a function that plans balancing the ring. It reuses `known` if that still applies."""
+    """Return a function that plans a rebalance, reusing the plan `known` if it is still valid."""
 
     def planner(ring: Ring, states: States) -> Plan:
         if known and ring.slots == known.before.slots and {*ring.members} == {*known.after.members}:
@@ -135,7 +135,7 @@ def _check_spread(change: Plan, old: Member, new: Member, states: States) -> Non
 
 
 def spread_warning(change: Plan) -> str:
-    """Return a sentence if `change` leaves too few machines or zones to keep copies apart."""
+    """Return a warning if `change` spreads replicas over fewer machines or zones, or else ""."""
     before, after = (possible_spread(r.members, r.copies) for r in (change.before, change.after))
     if after.zones < before.zones:
         place, was, now = "zone", before.zones, after.zones
@@ -150,7 +150,7 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """Return a sentence if a new node relieves only its own zone, and other zones are smaller."""
+    """Return a notice if a new node takes data only from its zone while others are smaller."""
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}
     if change.dead or len(zones) != 1 or {old[move.source].zone for move in change.moves} != zones:

@@ -103,7 +103,7 @@ class DirectorySummary:
 
     @property
     def exact_keys(self) -> int:
-        """The number of exact keys stored, including deleted ones."""
+        """The number of linearizable keys stored, including deleted ones."""
         return sum(len(of) - (registers.META_KEY in of) for of in self.exact.maps)
 
     @property

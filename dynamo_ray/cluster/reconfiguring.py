@@ -1,4 +1,4 @@
-"""Rolling restarts that keep the release: of chosen members, or of all to change their settings.
+"""Rolling restarts without an upgrade: of chosen members, or of all to change their settings.
 
 The settings are among an actor's arguments, so each member gets a new actor, which Ray then also
 restarts with the new settings. The rules are in core/setting_changes.py.
@@ -114,7 +114,7 @@ def _plan(
 
 
 def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
-    """Return the members to restart. Raises BadRequestError if that would change a release."""
+    """Return the members in restart order. Raises BadRequestError if their release would change."""
     members = observed.members
     if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
         raise BadRequestError(
@@ -129,7 +129,7 @@ def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
 
 
 class _SettingsRollout(upgrading.Rollout):
-    """Restarts every member that lacks `config`, including those that are added meanwhile."""
+    """A rolling restart that applies `config` to all members, including any added meanwhile."""
 
     def __init__(self, config: ClusterConfig, wait_s: float) -> None:
         super().__init__(config.name, wait_s, task="change of settings")

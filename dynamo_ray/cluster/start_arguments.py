@@ -279,7 +279,7 @@ def plain_port(given: int | str | None) -> int | None:
 
 
 def plain_following(given: object) -> float | None:
-    """Validate `follow_machines`, and return it as seconds until a replacement, or 0 for off."""
+    """Validate `follow_machines`; return the seconds until a lost machine is replaced (0: off)."""
     if given is None or isinstance(given, bool):
         return None if given is None else REPLACE_AFTER_S * given
     seconds = float(plain_number("follow_machines", given))

@@ -171,7 +171,7 @@ def _by_machine(problems: dict[str, str]) -> str:
 def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart, one at a time, each member whose release, level or encryption mode is out of date.
+    """Restart, one at a time, each member with an outdated release, feature level or TLS mode.
 
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
@@ -229,12 +229,12 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save what later starts must keep. Called before the first member restarts."""
+        """Save the new settings in CLUSTER.json. Called before the first member restarts."""
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        """Return the cluster's status, and the members to restart whatever their release."""
+        """Return the cluster's status, and the members to restart even if they are up to date."""
         return actors.rolling_restart.observe(self._cluster), self._forced
 
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:

@@ -27,9 +27,9 @@ _inherited: list[object] = []
 
 
 class PerProcess(dict[int, T]):
-    """Values by process id.
+    """A dict keyed by process id, so that a forked child does not use its parent's value.
 
-    Those of other processes must be neither used nor freed, because they share their sockets.
+    The values of other processes must be neither used nor freed, because they share sockets.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ def on_fork(reset: Callable[[], object]) -> None:
 
 
 def notice() -> None:
-    """Call the functions of `on_fork`, if this process was forked without Python's hooks."""
+    """Run the `on_fork` callbacks now, if this process was forked without Python's fork hooks."""
     if _reset_in != os.getpid():
         _reset()
 
@@ -54,7 +54,7 @@ def may_fork_without_hooks() -> bool:
 
 
 def has_inherited_ray() -> bool:
-    """Return whether this process's connection to Ray was made by one from which it was forked.
+    """Return whether this process has inherited its Ray connection through a fork.
 
     This needs no hook, so it also notices a fork before the import of this module.
     """
@@ -85,7 +85,7 @@ def _name_of(thread: Path) -> str:
 
 
 def _is_log_of_another(worker: Any, pid: int) -> bool:
-    """Return whether Ray has named its log after another process, which it does on any system."""
+    """Detect a fork portably: return whether the Ray worker's log is named after another pid."""
     try:
         pids = ray_internals.pids_in_log_names(worker)
     except OSError:

@@ -76,7 +76,7 @@ def has_green_threads() -> bool:
 
 
 def has_green_locks() -> bool:
-    """Return whether eventlet has patched locks, for which two real threads then cannot compete."""
+    """Return whether eventlet has patched locks, which makes them unsafe between OS threads."""
     return "thread" in _patched_by_eventlet()
 
 
@@ -103,7 +103,7 @@ class _Thread(threading.Thread):
 
 
 class RealThread:
-    """A daemon thread of the operating system."""
+    """A daemon OS thread, even if gevent or eventlet has turned threads into greenlets."""
 
     def __init__(self, work: Callable[[], object], name: str) -> None:
         self._work, self._name = work, name
@@ -161,7 +161,7 @@ class Completion:
             waiter[0].wake(waiter[1])
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Return False after `timeout_s`, or in a greenlet that a fork has copied while waiting."""
+        """Wait until `set` is called. Return False on timeout, or in a child forked meanwhile."""
         library = _library()
         if library is not None and (waker := _waker_of(library)).can_switch():
             semaphore = waker.library.semaphore(0)
@@ -177,7 +177,7 @@ class Completion:
 
 
 class _Waker:
-    """Lets other threads wake the greenlets of one thread, through one pipe for all of them."""
+    """A pipe through which other OS threads wake the waiting greenlets of one thread."""
 
     def __init__(self, library: _Gevent | _Eventlet) -> None:
         self.library = library

@@ -36,7 +36,7 @@ def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[st
 
 
 def _finish_imports() -> None:
-    """Wait for the imports that other threads have begun, whose locks a child could never get."""
+    """Before a fork, wait for other threads' imports, whose locks would deadlock the child."""
     deadline = time.monotonic() + IMPORT_S
     while _is_another_thread_importing() and time.monotonic() < deadline:
         time.sleep(0.005)

@@ -39,7 +39,7 @@ def _python() -> str:
 
 
 def run(command: list[str], limit_s: float) -> subprocess.CompletedProcess[bytes]:
-    """Like `subprocess.run`, which works only in the main thread once gevent has patched it."""
+    """Run a command and capture its output. Unlike `subprocess.run`, thread-safe under gevent."""
     # Under `uv run` Ray would needlessly upload the current folder, however large.
     environment = {**os.environ, "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
     with TemporaryFile() as output, TemporaryFile() as errors:

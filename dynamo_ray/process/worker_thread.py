@@ -19,7 +19,7 @@ Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
 class WorkerThread:
-    """Runs calls in order, and ends when it is stopped or no longer referenced.
+    """A thread that runs blocking calls in order, until it is stopped or garbage collected.
 
     Every fsync of a vote or a put passes through here. `run_in_executor` would add a second future
     with its locks, and one more iteration of the event loop.
@@ -41,7 +41,7 @@ class WorkerThread:
         return future
 
     def stop(self, wait: bool) -> None:
-        """End the thread after the calls so far. With `wait`, block until it has ended."""
+        """End the thread once the queued calls have run. With `wait`, block until then."""
         thread, self._thread = self._thread, None
         if thread is not None:
             self._end()
@@ -55,7 +55,7 @@ def _work(jobs: SimpleQueue[Job | None]) -> None:
 
 
 def run_job(job: Job | None) -> bool:
-    """Make the job's call, and pass the outcome to its future. Return False if there is no job."""
+    """Call the job's function, and pass the outcome to its future. Return False for None."""
     # A function of its own, so that the waiting thread keeps no reference to the last call.
     if job is None:
         return False

@@ -267,7 +267,7 @@ def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names of a folder's files durable."""
+    """Fsync a directory, so that the creation and renaming of its files is durable."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

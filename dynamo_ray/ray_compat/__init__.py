@@ -1,1 +1,1 @@
-"""Adapters for the releases of Ray. Importing these modules does not load Ray."""
+"""Compatibility with different versions of Ray. Importing these modules does not load Ray."""

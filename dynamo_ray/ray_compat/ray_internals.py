@@ -1,4 +1,4 @@
-"""All uses of Ray's private API, each with a fallback or a refusal for a release that lacks it.
+"""All uses of Ray's private API, each with a fallback or a clear error if that API has changed.
 
 This module never loads Ray: it only looks into a Ray that the process has imported. It loads
 without the rest of the package, too (actors/ray_cluster/offline_ray.py).
@@ -58,7 +58,7 @@ def _warn_once(purpose: str) -> None:
 
 
 def _falls_back(result: Any, warning: str = "") -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Make a function return `result` if Ray has changed. `warning` says what is lost."""
+    """Decorate a function to log `warning` and return `result` if Ray's private API has changed."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
@@ -76,7 +76,7 @@ def _falls_back(result: Any, warning: str = "") -> Callable[[Callable[P, T]], Ca
 
 
 def _needed_to(purpose: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Make a function raise BadRequestError if Ray has changed."""
+    """Decorate a function to raise BadRequestError if Ray's private API has changed."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
@@ -192,14 +192,14 @@ def other_versions(address: str) -> tuple[str, str] | None:
 
 @_falls_back(None)  # Python's fork hooks still notice most forks
 def connected_worker() -> object:
-    """Return an object that stands for this process's connection to Ray, or None."""
+    """Return Ray's internal Worker object if this process is connected to Ray, or else None."""
     worker = sys.modules["ray._private.worker"].global_worker  # an import could hang in a fork
     return worker if worker.connected else None
 
 
 @_falls_back(frozenset())
 def pids_in_log_names(worker: Any) -> Collection[str]:
-    """Return the pids after which Ray has named the logs of a `connected_worker`."""
+    """Return the process ids in the names of the log files of Ray's internal Worker `worker`."""
     folder, id_ = Path(worker.node.get_logs_dir_path()), worker.worker_id.hex()
     return {log.name.rpartition("_")[2].partition(".")[0] for log in folder.glob(f"*-{id_}_*")}
 
@@ -249,7 +249,7 @@ def actors_on(node_ids: Collection[str]) -> Sequence[str]:
 
 @_needed_to("return a member to its disk without a restart of the cluster")
 def ray_nodes_of(actor: Any) -> set[str]:
-    """Return the id of the Ray node on which an actor runs, or of those that it waits for."""
+    """Return the id of a live actor's Ray node, or the ids to which a pending actor is pinned."""
     state = _ray("_private.state").state
     if hasattr(state, "_connect_and_get_accessor"):
         accessor = state._connect_and_get_accessor()
@@ -325,7 +325,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Wrap the pattern of the lines that this driver hides in the class `pattern`, once."""
+    """Wrap Ray's regex for log lines to hide in the class `pattern`, unless it is wrapped."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)
@@ -333,7 +333,7 @@ def filter_messages(pattern: type) -> None:
 
 @_falls_back(None)
 def task_worker() -> object:
-    """Return an object that stands for this process if it is a Ray worker, or else None."""
+    """Return Ray's internal Worker object if this process runs tasks or an actor, or else None."""
     if not _ray().is_initialized():
         return None
     worker = _ray().get_runtime_context().worker
@@ -342,7 +342,7 @@ def task_worker() -> object:
 
 @_falls_back(None)
 def tell_driver(worker: Any, text: str, wall_s: float) -> None:
-    """Show `text` at the driver of a `task_worker`."""
+    """Print `text` at the driver of the job for which Ray's internal Worker `worker` runs."""
     job = worker.current_job_id
     if not worker.core_worker.get_current_root_detached_actor_id().is_nil():
         job = job.nil()  # all drivers, because a detached actor outlives its own

@@ -52,7 +52,7 @@ _defaults: dict[str, Any] = {}
 
 
 def keep_quiet() -> None:
-    """Hide Ray's messages and the output of workers in a process that is not a user's program."""
+    """Hide Ray's messages and the output of workers, for example in the command-line tool."""
     _defaults.update(QUIET)
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"ray\.")
 

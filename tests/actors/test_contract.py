@@ -20,7 +20,9 @@ pytestmark = pytest.mark.ray
 
 @pytest.mark.parametrize("door", [{"transport": "wire"}, {"transport": "ray"}], ids=["wire", "ray"])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
-def test_contract(cluster: dynamo_ray.Cluster, door: dict[str, str], clause: Clause) -> None:
+def test_client_of_a_ray_cluster_passes_the_shared_api_contract(
+    cluster: dynamo_ray.Cluster, door: dict[str, str], clause: Clause
+) -> None:
     clients: list[dynamo_ray.Client] = []
 
     async def make(**options: Any) -> Any:
@@ -35,7 +37,9 @@ def test_contract(cluster: dynamo_ray.Cluster, door: dict[str, str], clause: Cla
             client.close(0)
 
 
-def test_client_with_embedded_coordinator_shares_data(cluster: dynamo_ray.Cluster) -> None:
+def test_embedded_and_remote_coordinators_see_each_others_writes(
+    cluster: dynamo_ray.Cluster,
+) -> None:
     key = fresh()
     with cluster.connect(coordination="client") as client, cluster.connect() as other:
         done = client.put(key, b"x")

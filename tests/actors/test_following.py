@@ -103,7 +103,7 @@ def test_leader_that_is_deposed_while_it_polls_changes_nothing():
     assert calls == ["look"]
 
 
-def test_failure_is_reported_once_and_status_shows_a_stuck_loop(monkeypatch, caplog):
+def test_failed_node_change_is_reported_once_and_status_shows_a_stuck_leader(monkeypatch, caplog):
     def refuse(*_):
         raise BadRequestError("its release is too old")
 
@@ -119,7 +119,7 @@ def test_failure_is_reported_once_and_status_shows_a_stuck_loop(monkeypatch, cap
     assert following_status([loop.status()]).waiting == [STALE]
 
 
-def test_new_node_waits_for_an_upgrade(monkeypatch):
+def test_new_node_is_not_started_during_an_upgrade(monkeypatch):
     model, calls = Model(), list[Any]()
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
@@ -209,7 +209,9 @@ class SpreadRay:
 
 
 @pytest.mark.parametrize(("address", "host"), [("n4", "other"), ("other", "host-n4.example")])
-def test_host_without_its_disk_is_neither_new_nor_replaced(monkeypatch, address, host):
+def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
+    monkeypatch, address, host
+):
     ray = SpreadRay(monkeypatch)
     ray.join(address, host, "")
     ray.run()
@@ -220,7 +222,7 @@ def test_host_without_its_disk_is_neither_new_nor_replaced(monkeypatch, address,
     assert "n4" not in ray.model.nodes
 
 
-def test_node_commands_use_a_host_without_its_disk_only_to_replace_its_node(monkeypatch):
+def test_host_with_an_unmounted_disk_is_used_only_to_replace_its_own_node(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
     replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]

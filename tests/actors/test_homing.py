@@ -62,7 +62,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
     return Fake(monkeypatch)
 
 
-def test_coordinator_is_moved_back_by_another_once_its_node_answers(fake: Fake) -> None:
+def test_coordinator_returns_to_its_machine_once_the_node_there_answers(fake: Fake) -> None:
     assert fake.due() == []
     fake.on |= {"c1": "m2", "c3": "m2"}
     fake.silent = {"n1", "n3"}
@@ -77,7 +77,9 @@ def test_coordinator_is_moved_back_by_another_once_its_node_answers(fake: Fake) 
     assert fake.due() == []
 
 
-def test_node_restarts_only_if_it_is_silent_and_its_disk_is_elsewhere(fake: Fake) -> None:
+def test_node_is_recreated_only_if_unresponsive_and_its_disk_is_on_another_ray_node(
+    fake: Fake,
+) -> None:
     fake.disks["m1"] = "new"
     assert fake.due() == [], "the node answers, so the other disk is a copy"
     fake.silent = {"n1", "c1"}

@@ -34,12 +34,12 @@ def test_misspelt_option_is_refused(call: str, wrong: str, right: str) -> None:
         getattr(dynamo_ray, call)("a", **{wrong: "x"})
 
 
-def test_option_of_a_later_ray_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_option_added_by_a_newer_ray_version_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "init", lambda *, novelty=None: None)
     ray_selection.check_options(dynamo_ray.attach, {"novelty": 1})
 
 
-def test_type_of_durability_lists_all_levels() -> None:
+def test_type_hint_of_the_durability_option_lists_all_levels() -> None:
     levels, _ = get_args(get_type_hints(dynamo_ray.start)["durability"])
     assert get_args(levels) == tuple(Durability.__members__)
 
@@ -113,7 +113,7 @@ for turn in ("first", "second"):  # by the second, Ray has read the member's log
 
 
 @pytest.mark.ray
-def test_driver_has_its_options_and_the_output_of_tasks_but_not_of_members(run: Run) -> None:
+def test_driver_gets_its_ray_options_and_sees_task_output_but_no_member_output(run: Run) -> None:
     output = run(DRIVER)
     assert "err of a task" in output and "of a member" not in output
 
@@ -147,7 +147,7 @@ print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_added_node_is_counted_and_restarts_without_the_environment_of_its_job(run: Run) -> None:
+def test_added_node_appears_in_repr_and_restarts_without_the_jobs_runtime_env(run: Run) -> None:
     output = run(JOB)
     assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
     assert "members will need" not in output
@@ -169,12 +169,14 @@ assert ray.get(member.__ray_call__.remote(lambda _: os.path.exists("mark")))
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_members_keep_the_environment_if_the_machines_lack_the_release(run: Run) -> None:
+def test_members_inherit_the_runtime_env_if_the_package_is_not_installed_on_the_machines(
+    run: Run,
+) -> None:
     assert "members will need this job's runtime_env (working_dir)" in run(OTHER_RELEASE)
 
 
 @pytest.mark.ray
-def test_client_that_needs_ray_joins_the_one_that_the_command_launched(run: Run) -> None:
+def test_client_with_embedded_coordinator_finds_the_ray_started_by_the_cli(run: Run) -> None:
     program = (
         "import dynamo_ray\n"
         "with dynamo_ray.connect('shop', coordination='client', timeout_s=30) as client:\n"

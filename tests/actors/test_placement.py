@@ -106,14 +106,14 @@ def test_returned_machine_is_found_by_later_probe(
     assert [one.name for one in machines()] == ["m1", "m2"]
 
 
-def test_machines_are_checked_through_ray_if_none_is_reachable(play: Any) -> None:
+def test_machines_are_probed_by_ray_tasks_if_none_accepts_a_connection(play: Any) -> None:
     """If this process can reach no machine directly, all are checked through Ray instead."""
     fake = play({OLD}, lost={OLD, NEW, OTHER})
     assert [one.name for one in machines()] == ["m1", "m2"]
     assert sorted(fake.asked) == [OLD, NEW, OTHER]
 
 
-def test_ray_node_beside_one_on_loopback_is_on_same_machine(play: Any) -> None:
+def test_ray_nodes_count_as_one_machine_if_one_of_them_listens_on_loopback(play: Any) -> None:
     """Ray gives a second local node the machine's external address; it is not a second machine."""
     ray = play(set())
     ray.known = [node(OLD, "127.0.0.1"), node(NEW, "192.0.2.9")]

@@ -11,7 +11,7 @@ from dynamo_ray.server.ray_worker import NO_TOKENS
 pytestmark = pytest.mark.ray
 
 
-def test_members_in_local_ray_report_no_advice(cluster: dynamo_ray.Cluster) -> None:
+def test_members_in_local_ray_report_no_configuration_warnings(cluster: dynamo_ray.Cluster) -> None:
     """The local Ray cluster requires a token, if its release can."""
     advice = {text for node in cluster.status().nodes for text in node.advice}
     assert advice == (set() if has(TOKENS) else {NO_TOKENS})

@@ -36,7 +36,7 @@ FALLBACKS = {
 
 
 @pytest.mark.parametrize("name", USES)
-def test_ray_without_its_private_api_gets_a_fallback_or_a_refusal(name, monkeypatch, caplog):
+def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monkeypatch, caplog):
     arguments = [None] * len(inspect.signature(USES[name]).parameters)
     ray_internals._warn_once.cache_clear()
     with monkeypatch.context() as patch:
@@ -94,7 +94,7 @@ def test_installed_ray_needs_no_fallback(ray_here, probe):
 
 
 @pytest.mark.ray
-def test_node_waits_for_its_machine_and_coordinator_runs_elsewhere(probe, monkeypatch):
+def test_without_its_machine_a_node_waits_but_a_coordinator_runs_elsewhere(probe, monkeypatch):
     here, gone = ray.get_runtime_context().get_node_id(), ray.NodeID.from_random().hex()
     machines = [Machine(one, "", "", ray_nodes=(one,)) for one in (gone, here)]
     monkeypatch.setattr(placement, "_found", {"data": (machines, [])})

@@ -36,7 +36,7 @@ def change_in_two_attempts(cluster, monkeypatch):
     assert cluster.change_settings(**NEW).members == ("n2", "n3", "c1", "c2")
 
 
-def test_settings_change_under_load_and_stay(ray_here, tmp_path, monkeypatch):
+def test_settings_changed_under_load_survive_restarts(ray_here, tmp_path, monkeypatch):
     monkeypatch.setattr(session, "REFRESH_S", 0.5)
     monkeypatch.setattr(upgrading, "DETECT_S", 3.0)
     options = {"nodes": 3, "partitions": 4, "data_dir": tmp_path / "data"}

@@ -63,7 +63,7 @@ def free_ports() -> Iterator[int]:
             yield port
 
 
-def test_redis_port_follows_its_setting_through_kills_and_restarts(ray_here, tmp_path) -> None:
+def test_redis_port_setting_survives_kills_and_restarts(ray_here, tmp_path) -> None:
     port, other = islice(free_ports(), 2)
     options = {"nodes": 1, "partitions": 8, "data_dir": tmp_path / "data"}
     with dynamo_ray.start("cache", redis_port=port, **options) as cluster:

@@ -119,7 +119,7 @@ def test_members_move_only_after_long_silence_of_machine(
     assert followed[0] == (45 + relocation.SILENT_S, "carts", "c1", [LOST])
 
 
-def test_roles_sort_so_that_nodes_move_first() -> None:
+def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
     assert NODE > COORDINATOR
 
 

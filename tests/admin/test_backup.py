@@ -148,7 +148,7 @@ def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
 
 
 @pytest.mark.extended
-def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: Path) -> None:
+def test_restore_dry_run_counts_new_newer_concurrent_and_already_known_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
@@ -175,7 +175,7 @@ def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: 
     run(scenario())
 
 
-def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Path) -> None:
+def test_put_after_restore_does_not_reuse_a_dot_of_a_node_that_lost_the_key(tmp_path: Path) -> None:
     """A put after a restore must not reuse a dot that the node minted before it lost the key.
 
     The backup brings back an early version. If the node continued counting from that version,
@@ -459,7 +459,7 @@ def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: 
     run(scenario())
 
 
-def test_backup_path_is_split_into_place_and_name() -> None:
+def test_backup_path_is_split_into_parent_folder_and_name() -> None:
     name = "carts-20260101T000000Z"
     assert backups._parent_and_name(f"/a/b/{name}/") == ("/a/b", name)
     assert backups._parent_and_name(f"/{name}") == ("/", name)

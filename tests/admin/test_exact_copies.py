@@ -59,7 +59,7 @@ async def restored(
     return (await restore(inside, *opened(str(where)), ignore, dry_run)).exact
 
 
-def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
+def test_scan_lists_each_linearizable_key_once_while_a_minority_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.node.exact_pages.PAGE_KEYS", 7)
@@ -81,7 +81,7 @@ def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
 
 
 @pytest.mark.extended
-def test_exact_scan_misses_no_key_while_partitions_move(
+def test_scan_misses_no_linearizable_key_while_partitions_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each key is at only two of its three owners, and one of those gives its slot away."""
@@ -129,7 +129,7 @@ def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) ->
     run(scenario())
 
 
-def test_backup_keeps_the_keys_that_first_seen_has_seen(tmp_path: Path) -> None:
+def test_backup_preserves_the_deduplication_sets_of_first_seen(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
@@ -163,7 +163,7 @@ def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_backup_without_majority_works_only_without_exact_keys(tmp_path: Path) -> None:
+def test_backup_without_a_majority_works_only_if_it_skips_linearizable_keys(tmp_path: Path) -> None:
     """With W=3, a single node has all ordinary keys, but exact keys still need a majority."""
 
     async def scenario() -> None:
@@ -271,7 +271,9 @@ def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) 
     run(scenario())
 
 
-def test_votes_on_an_exact_key_show_each_owners_version(tmp_path: Path) -> None:
+def test_inspecting_a_linearizable_key_shows_the_version_each_replica_accepted(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
@@ -296,7 +298,7 @@ def test_votes_on_an_exact_key_show_each_owners_version(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> None:
+def test_node_that_lost_its_paxos_state_is_reported_as_not_voting(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
@@ -324,7 +326,9 @@ def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> N
     run(scenario())
 
 
-def test_exact_list_request_is_refused_if_its_epoch_differs(tmp_path: Path) -> None:
+def test_listing_linearizable_keys_is_refused_if_the_ownership_epoch_differs(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             nodes = NodeConnections(placed(cluster.config, cluster.view()), cluster.credentials)

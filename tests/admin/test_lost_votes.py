@@ -20,7 +20,7 @@ from tests.support.loopback import Loopback, run
 SETTINGS = Settings(partitions=8)
 
 
-def test_accept_loss_names_nodes_that_do_not_support_it(
+def test_accept_loss_command_names_nodes_too_old_to_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     as_now = NodeServer._repair
@@ -45,7 +45,9 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
 
 
 @pytest.mark.extended
-def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -> None:
+def test_linearizable_keys_are_served_again_once_the_operator_accepts_the_loss(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             await cluster.settled()

@@ -92,7 +92,9 @@ async def make_mistakes(site: Site) -> None:
     await client.shared_set("set:deleted").delete_key()
 
 
-def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(run_scenario: Any) -> None:
+def test_merging_restore_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         await make_mistakes(site)
         assert await site.predicted() == (Counts(present=1, stay_deleted=1, keep_newer=1),) * 3
@@ -103,7 +105,9 @@ def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(run_sce
     run_scenario(scenario)
 
 
-def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(run_scenario: Any) -> None:
+def test_overwriting_restore_undoes_updates_and_deletes_but_keeps_new_keys(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         await make_mistakes(site)
@@ -139,7 +143,7 @@ def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(run_scenar
 
 @pytest.mark.parametrize("overwrite", [False, True])
 @pytest.mark.parametrize("partitions", [1, 2, 16])
-def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
+def test_restore_by_prefix_works_with_a_different_partition_count(
     run_scenario: Any, tmp_path: Path, partitions: int, overwrite: bool
 ) -> None:
     values = {f"{kind}:{i}": b"v" for kind in "pq" for i in range(40)}
@@ -170,7 +174,7 @@ def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
     ("prefix", "current", "expected"),
     [(b"p", None, b"old"), (b"p:", b"new", b"new"), (b"p:7", None, b"old"), (b"q", None, None)],
 )
-def test_a_prefix_restores_the_column_types_that_its_rows_need(
+def test_restore_by_prefix_includes_the_column_types_of_dataset_rows(
     run_scenario, prefix, current, expected
 ):
     async def scenario(site: Site) -> None:
@@ -185,7 +189,7 @@ def test_a_prefix_restores_the_column_types_that_its_rows_need(
     run_scenario(scenario)
 
 
-def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(run_scenario: Any) -> None:
+def test_overwriting_restore_keeps_the_order_and_ttls_of_siblings(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         for value in (b"2", b"3", b"1"):
@@ -282,7 +286,7 @@ def test_value_undone_by_a_restore_does_not_return_by_hinted_handoff(
     run_scenario(scenario, nodes=5)
 
 
-def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(
+def test_overwriting_restore_writes_nothing_if_too_few_nodes_can_be_read(
     run_scenario: Any,
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -323,7 +327,9 @@ def test_second_restore_completes_an_overwrite_that_reached_one_replica(
     run_scenario(scenario)
 
 
-def test_overwritten_shared_values_resist_old_copies_and_stay_usable(run_scenario: Any) -> None:
+def test_restored_crdts_are_not_undone_by_stale_replicas_and_stay_writable(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         items, fields = client.shared_set("set"), client.shared_dict("dict")
@@ -362,7 +368,7 @@ def test_overwritten_shared_values_resist_old_copies_and_stay_usable(run_scenari
     run_scenario(scenario)
 
 
-def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out(
+def test_overwriting_restore_brings_back_ttls_but_no_expired_lease(
     run_scenario: Any,
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -407,7 +413,9 @@ def test_restoring_an_expired_lock_does_not_replace_a_held_one(
     run_scenario(scenario)
 
 
-def test_a_dry_run_tells_older_from_newer_tombstones(run_scenario: Any, tmp_path: Path) -> None:
+def test_restore_dry_run_distinguishes_tombstones_older_and_newer_than_the_backup(
+    run_scenario: Any, tmp_path: Path
+) -> None:
     writes = {"older": 1, "equal": 2, "newer": 3}
 
     async def scenario(site: Site) -> None:
@@ -442,7 +450,7 @@ def test_restored_multi_key_object_expires_no_later_than_its_parts(run_scenario:
     run_scenario(scenario)
 
 
-def test_a_restore_says_that_the_backup_lacks_exact_keys(run_scenario: Any) -> None:
+def test_restore_warns_if_the_backup_lacks_linearizable_keys(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         await site.client.put("k", b"good", w=3)
         await site.back_up()
@@ -460,7 +468,7 @@ def test_a_restore_says_that_the_backup_lacks_exact_keys(run_scenario: Any) -> N
 
 @pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
 @pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
-def test_first_seen_set_is_restored_as_a_whole(
+def test_deduplication_set_is_restored_as_a_whole(
     run_scenario: Any, mistake: str, prefix: bytes
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -484,7 +492,7 @@ def test_first_seen_set_is_restored_as_a_whole(
     run_scenario(scenario)
 
 
-def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
+def test_root_key_of_a_deduplication_set_is_restored_after_all_its_data(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
@@ -510,7 +518,7 @@ def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
     run_scenario(scenario)
 
 
-def test_merging_restore_skips_a_first_seen_set_whose_data_was_deleted(
+def test_merging_restore_skips_a_deduplication_set_whose_data_was_deleted(
     run_scenario: Any, tmp_path: Path
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -529,7 +537,7 @@ def test_merging_restore_skips_a_first_seen_set_whose_data_was_deleted(
     run_scenario(scenario)
 
 
-def test_a_restore_that_would_leave_a_set_incomplete_is_refused(run_scenario: Any) -> None:
+def test_restore_of_only_part_of_a_deduplication_set_is_refused(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         await site.client.exact.first_seen(["a"], name="ours")
         await site.client.put("k", b"good", w=3)
@@ -547,7 +555,7 @@ def test_a_restore_that_would_leave_a_set_incomplete_is_refused(run_scenario: An
     run_scenario(scenario)
 
 
-def test_outdated_values_of_a_returned_owner_do_not_count_after_a_compaction(
+def test_restore_ignores_a_stale_replicas_value_whose_tombstone_was_compacted(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 2000)

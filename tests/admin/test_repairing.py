@@ -103,7 +103,7 @@ def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> 
     run(scenario(), 40)
 
 
-def test_repair_of_one_partition_leaves_the_others(tmp_path: Path) -> None:
+def test_repair_of_one_partition_does_not_touch_other_partitions(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
@@ -140,7 +140,9 @@ def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
     run(scenario(), 40)
 
 
-def test_client_may_compare_replicas_but_not_declare_them_complete(tmp_path: Path) -> None:
+def test_client_token_allows_merkle_comparison_but_not_marking_a_replica_complete(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             record = cluster.nodes["n1"].record

@@ -99,7 +99,7 @@ def before_question(
 
 
 @pytest.mark.extended
-def test_partition_read_follows_moves_since_the_reader_was_opened(
+def test_partition_read_uses_new_owners_if_the_ring_changed_after_opening(
     tmp_path: Path,
 ) -> None:
     """Both copies move to new nodes that the reader does not know yet."""
@@ -121,7 +121,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [COPY, SCAN])
 @pytest.mark.parametrize("is_new", [False, True])
-def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
+def test_partition_read_is_complete_if_a_replica_is_transferred_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: int, is_new: bool
 ) -> None:
     """The slot moves between two pages, and the node with the other copy then dies."""
@@ -298,7 +298,7 @@ async def repaired(cluster: Loopback, session: Session, act: Move) -> RepairResu
     return found
 
 
-def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
+def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Path) -> None:
     """The owner that should lead the comparison gives its slot away before it starts."""
 
     async def scenario() -> None:

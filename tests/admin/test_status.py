@@ -241,6 +241,6 @@ def test_scan_includes_hinted_copies_and_refuses_partial_results(
     run(scenario())
 
 
-def test_the_live_keys_of_an_earlier_release_are_estimated_as_its_stored_keys() -> None:
+def test_live_key_count_of_an_older_node_is_estimated_from_its_stored_keys() -> None:
     node = _node_status(Member(bytes(8), "n1"), {"keys": 5, "exact": {"keys": 2}}, [])
     assert (node.live_keys, node.live_keys_estimated, node.exact["live_keys"]) == (5, True, 2)

@@ -154,7 +154,7 @@ def test_unresolvable_host_raises_cluster_not_found(token: str) -> None:
         connect(address="no-such-host.invalid:7400", token=token)
 
 
-def test_one_good_address_is_enough(cluster: Threaded, token: str) -> None:
+def test_connect_succeeds_if_one_of_several_addresses_works(cluster: Threaded, token: str) -> None:
     key = fresh()
     with connect(address=[closed_port(), cluster.address[0]], token=token) as client:
         client.put(key, b"x")
@@ -273,7 +273,9 @@ def test_unknown_or_invalid_cluster_name_is_refused() -> None:
             connect(wrong)
 
 
-def test_connect_by_name_uses_profile(cluster: Threaded, token: str) -> None:
+def test_connect_by_name_uses_the_addresses_saved_on_this_machine(
+    cluster: Threaded, token: str
+) -> None:
     save_profile(Profile("carts", "", cluster.address, token))
     with connect("carts") as client:
         assert client.get(fresh()).value is None
@@ -382,7 +384,7 @@ def test_local_cluster_unknown_to_connected_ray_is_found(
         assert client.get(fresh()).value is None
 
 
-def test_profile_of_other_ray_is_ignored_if_ray_address_is_set(
+def test_cluster_saved_for_another_ray_is_ignored_if_ray_address_is_set(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
     save_profile(Profile("carts", "", cluster.address, token, "", "127.0.0.1:6379"))

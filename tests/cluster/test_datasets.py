@@ -73,7 +73,9 @@ def test_read_with_prefix_returns_only_matching_keys(served: Threaded) -> None:
     assert dict(rows_of(read)) == {key: value for key, value in WANTED.items() if key[:2] == b"k1"}
 
 
-def test_split_read_returns_each_live_key_once(served: Threaded, monkeypatch: Any) -> None:
+def test_read_split_over_tasks_returns_each_live_key_once(
+    served: Threaded, monkeypatch: Any
+) -> None:
     monkeypatch.setattr(module, "TABLE_ROWS", 100)
     read = ReadSpec(arguments(served), last_write_wins, None)
     shares = [rows_of(read, range(i, 256, 3)) for i in range(3)]
@@ -174,7 +176,7 @@ def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
         ({"key": [None, np.nan], "value": [b"2", b"3"]}, {None}, "the row has no value in"),
     ],
 )
-def test_a_block_that_cannot_be_written_fails_alone(
+def test_unwritable_block_does_not_fail_the_other_blocks(
     served: Threaded, block: dict[str, list[Any]], failed: set[bytes | None], why: str
 ) -> None:
     """Blocks of one dataset can differ, because Ray Data infers a schema for each block."""

@@ -115,7 +115,7 @@ def test_encryption_setting_persists_until_changed(tmp_path: Path) -> None:
     assert start("~/tls") == str(Path.home() / "tls")
 
 
-def test_encryption_changed_at_runtime_is_saved_for_same_cluster(tmp_path: Path) -> None:
+def test_encryption_change_is_saved_only_if_the_cluster_id_matches(tmp_path: Path) -> None:
     cluster = create_or_read(
         tmp_path / "x", "x", StartArguments({}, None, (), (), node_memory="2GB")
     )
@@ -360,7 +360,7 @@ def test_single_machine_cluster_is_refused_on_several_machines() -> None:
         absent_nodes(known, THREE, "ray")
 
 
-def test_failed_creation_is_undone_on_all_machines_or_none(
+def test_failed_cluster_creation_is_rolled_back_on_all_machines_or_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a node directory is in use on one machine, the creation is not undone on any machine."""
@@ -455,7 +455,7 @@ def test_node_directory_of_other_cluster_or_node_is_refused(
         check_start(tmp_path, "carts", arguments())
 
 
-def test_undone_creation_allows_different_settings(tmp_path: Path) -> None:
+def test_cluster_can_be_created_with_other_settings_after_a_rollback(tmp_path: Path) -> None:
     founded = create_or_read(tmp_path, "carts", arguments(nodes=3))
     (tmp_path / "n1").mkdir()
     undo(founded)
@@ -464,7 +464,7 @@ def test_undone_creation_allows_different_settings(tmp_path: Path) -> None:
     assert len(again.config.members) == 5
 
 
-def test_existing_or_running_cluster_is_not_undone(
+def test_rollback_of_a_failed_start_keeps_an_existing_or_running_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(founding, "UNDO_S", 0.1)
@@ -478,7 +478,7 @@ def test_existing_or_running_cluster_is_not_undone(
     disk.close()
 
 
-def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
+def test_rollback_of_a_failed_start_keeps_a_cluster_that_stored_a_write(tmp_path: Path) -> None:
     founded = create_or_read(tmp_path, "carts", arguments())
     member = founded.config.member("n1")
     opening = OpenOptions(
@@ -496,7 +496,7 @@ def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
     assert (tmp_path / CONFIG_FILE).exists() and (tmp_path / "n1").is_dir()
 
 
-def test_host_of_other_machine_is_refused() -> None:
+def test_listen_address_of_another_machine_is_refused() -> None:
     check_host("127.0.0.1")
     for host in ("203.0.113.7", "no.such.host.invalid"):
         with pytest.raises(BadRequestError, match="address of this machine"):

@@ -118,7 +118,9 @@ def test_deletion_finishes_after_an_interruption_at_any_step(hosts: Hosts, sprea
 
 
 @pytest.mark.parametrize("spread", [False, True])
-def test_deletion_keeps_what_may_be_another_clusters(hosts: Hosts, spread: bool) -> None:
+def test_deletion_keeps_directories_that_may_belong_to_another_cluster(
+    hosts: Hosts, spread: bool
+) -> None:
     hosts.create(spread)
     foreign = MemberRecord(b"1", 1, b"x" * 8, "node", "n1", "h", 1, machine="d")
     for host, name in (("a", "n7"), ("a", "n8"), ("d", "n1"), ("e", "n2")):
@@ -139,7 +141,7 @@ def test_refused_start_writes_no_machine_name_to_any_disk(
     assert not hosts.files()
 
 
-def test_start_names_only_the_disks_that_it_uses_and_a_failure_undoes_that(
+def test_start_writes_name_files_only_to_used_disks_and_removes_them_on_failure(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -152,7 +154,9 @@ def test_start_names_only_the_disks_that_it_uses_and_a_failure_undoes_that(
     assert not hosts.files() and not any(hosts.folder.glob("*"))
 
 
-def test_no_disk_is_named_if_one_was_named_by_another_process(hosts: Hosts) -> None:
+def test_writing_disk_name_files_is_rolled_back_if_another_process_wrote_one_first(
+    hosts: Hosts,
+) -> None:
     planned = placement.spread_machines(str(hosts.folder))
     disk_names.inspect(hosts.root / "b/data", "other")
     with pytest.raises(dynamo_ray.DataDirectoryError, match="machines at b could not"):

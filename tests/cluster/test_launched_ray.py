@@ -79,7 +79,7 @@ def test_leftover_ray_is_kept_for_other_running_cluster(
     assert shop_now is not None and shop_now.ray == ray_info, "shop must now be responsible for Ray"
 
 
-def test_clusters_in_one_ray_share_its_access_data(tmp_path: Path) -> None:
+def test_second_cluster_in_one_ray_gets_its_address_and_token_path(tmp_path: Path) -> None:
     """A second cluster on the same Ray gets its token path, so that other shells can connect."""
     from dynamo_ray.profiles.files import access_to
 

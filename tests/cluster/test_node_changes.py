@@ -44,7 +44,7 @@ def mock_observation(
     patch.setattr(changing, "observe", lambda name: (placement, Transfers(0, 0, 0, {}), states))
 
 
-def test_ring_commit_creates_transfer_requests_for_balance(
+def test_ring_commit_requests_the_transfers_that_balance_the_ring(
     monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
     placement = unbalanced()

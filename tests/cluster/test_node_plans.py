@@ -105,7 +105,7 @@ def test_live_or_recovering_node_is_replaced_only_by_force(state: str) -> None:
 
 
 @pytest.mark.parametrize("state", ["down", "silent", "read-only", "failed"])
-def test_replacement_takes_weight_and_slots_of_old_node(state: str) -> None:
+def test_replacement_takes_weight_and_partitions_of_old_node(state: str) -> None:
     change = replace_planner("n2", new_member("n6", "y"))(RING, {**UP, "n2": state})
     new = member_of(change.after, "n6")
     assert (new.weight, new.zone) == (2.0, "y")

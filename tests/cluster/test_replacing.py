@@ -82,7 +82,9 @@ class Fake(NodeChanges):
 
 
 @pytest.mark.parametrize("zones", ["abcabc", "abc" * 4, "abcdabcd", "aabb", [""] * 4, [""] * 6])
-def test_copies_stay_apart_without_a_spare_machine(zones, monkeypatch) -> None:
+def test_replacement_without_a_spare_machine_keeps_replicas_on_distinct_machines(
+    zones, monkeypatch
+) -> None:
     cluster = Fake(monkeypatch, zones)
     zones_before = cluster.least("zone")
     cluster.replace_node("n1")
@@ -94,7 +96,7 @@ def test_copies_stay_apart_without_a_spare_machine(zones, monkeypatch) -> None:
     ("zones", "spare", "chosen"),
     [("abc", "ba", "m5"), ("abc", "bd", "m5"), ("abcabc", "ba", "m8"), ([""] * 3, [""], "m4")],
 )
-def test_suitable_spare_machine_takes_over_without_further_moves(
+def test_replacement_on_a_spare_machine_needs_no_rebalancing(
     zones, spare, chosen, monkeypatch
 ) -> None:
     cluster = Fake(monkeypatch, zones, spare)
@@ -121,7 +123,9 @@ def test_replacement_that_cannot_keep_copies_apart_needs_force(
     assert cluster.known.view.removals
 
 
-def test_other_node_of_the_lost_machine_does_not_count_as_a_place_for_copies(monkeypatch) -> None:
+def test_replacement_does_not_plan_replicas_on_a_second_node_of_the_lost_machine(
+    monkeypatch,
+) -> None:
     with pytest.raises(BadRequestError, match="on one machine"):
         Fake(monkeypatch, [""] * 3, each=2).replace_node("n1")
 

@@ -84,7 +84,7 @@ def test_cluster_counts_as_running_while_node_locks_its_directory(tmp_path: Path
     assert has_exited(profile)
 
 
-def test_remote_cluster_is_never_considered_ended() -> None:
+def test_remote_cluster_is_never_assumed_to_have_exited() -> None:
     """An unreachable remote cluster may still run, because its members may have new ports."""
     assert not has_exited(Profile("far", "", ["192.0.2.1:7400"], "drc1.x"))
     assert not has_exited(Profile("far", "", [closed_address()], "drc1.x", "", "192.0.2.1:6379"))

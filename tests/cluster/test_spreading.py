@@ -85,14 +85,14 @@ def test_user_is_told_if_all_replicas_share_one_machine() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "ending"), [(3, "in 'b' and in 'c'"), (4, "in 'c'"), (5, "")])
-def test_join_names_the_zones_that_need_a_node_too(nodes: int, ending: str) -> None:
+def test_adding_a_node_lists_the_smaller_zones_that_also_need_one(nodes: int, ending: str) -> None:
     ring = arguments(nodes, partitions=16).config("c").ring()
     new = node_plans.new_member("new", "abc"[nodes % 3], machine="new")
     notice = node_plans.zone_notice(node_plans.add_planner(new)(ring, {}))
     assert notice.rpartition("add a node ")[2] == ending
 
 
-def test_plan_of_a_join_is_reused_only_while_it_applies() -> None:
+def test_cached_plan_for_adding_a_node_is_reused_only_if_the_ring_is_unchanged() -> None:
     config, new = arguments(3, partitions=16).config("c"), Member(bytes(8), "n4", "a", 1.0, "m4")
     shown = node_plans.add_planner(new)(config.ring(), {})
     assert node_plans.add_planner(new)(placed(config, View()).ring, {}) is shown
@@ -105,7 +105,7 @@ def test_plan_of_a_join_is_reused_only_while_it_applies() -> None:
     assert not node_plans.balance_planner(shown)(drained, {}).moves
 
 
-def test_head_holds_data_only_if_the_workers_are_too_few() -> None:
+def test_ray_head_holds_data_only_if_there_are_fewer_workers_than_replicas() -> None:
     nodes = [ray_node("head"), ray_node("a", "m1"), ray_node("b"), ray_node("c", host="b")]
     assert [one.id for one in disks_to_name(nodes, 2)] == ["b", "c"]
     assert [one.id for one in disks_to_name(nodes, 3)] == ["head", "b", "c"]
@@ -157,7 +157,7 @@ def test_spread_option_is_fixed_at_creation(tmp_path: Path) -> None:
         replace(arguments(2), spread=True).config("c")
 
 
-def test_brief_status_has_only_what_is_new_in_the_view() -> None:
+def test_short_status_has_only_the_membership_rows_that_the_caller_lacks() -> None:
     ids = [i.to_bytes(8) for i in range(256)]
     records = [MemberRecord(one * 2, 1, one, NODE_ROLE, one.hex(), "h", 1) for one in ids]
     known = View(slots={i: Slot(1, ids[i % 256]) for i in range(6144)}).with_records(records)

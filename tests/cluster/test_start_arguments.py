@@ -121,7 +121,9 @@ def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) 
     ],
     ids=lambda one: next(iter(one)),
 )
-def test_invalid_start_value_is_refused_in_one_line(at_home: Path, wrong: dict[str, Any]) -> None:
+def test_invalid_start_value_is_refused_with_a_one_line_message(
+    at_home: Path, wrong: dict[str, Any]
+) -> None:
     with pytest.raises(ValueError, match=f"^{next(iter(wrong))}.* is .*; give ") as refused:
         dynamo_ray.start("carts", **wrong)
     assert type(refused.value) in (dynamo_ray.SettingsError, dynamo_ray.WrongTypeError)
@@ -150,7 +152,9 @@ def test_more_nodes_than_partition_replicas_are_refused() -> None:
         StartArguments({}, 10**9, (), ()).config("carts")
 
 
-def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaving_the_with_block_does_not_stop_a_stopped_cluster_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Leaving a `with start(…)` block does not stop a cluster again that was already stopped."""
     ended: list[Any] = []
     here = ["carts", "cups"]

@@ -38,7 +38,7 @@ def test_stop_waits_for_a_call_even_if_the_loop_is_closed() -> None:
     assert ended == [True]
 
 
-def test_thread_ends_once_its_worker_is_dropped() -> None:
+def test_thread_ends_once_its_worker_object_is_garbage_collected() -> None:
     async def scenario() -> threading.Thread:
         return await WorkerThread("test").run(threading.current_thread)
 

@@ -128,7 +128,7 @@ def test_start_is_refused_while_disk_of_cluster_is_not_mounted(
         remove_profile("carts")
 
 
-def test_data_directory_below_missing_mount_is_refused(tmp_path: Path) -> None:
+def test_data_directory_on_an_unmounted_disk_is_refused(tmp_path: Path) -> None:
     """An explicit data directory on an unmounted disk is refused too."""
     disk = tmp_path / "disk"
     stopped_on(disk, "carts")
@@ -146,7 +146,7 @@ def test_data_directory_below_missing_mount_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_chosen", [False, True])
-def test_start_by_program_is_refused_below_missing_mount(
+def test_python_start_is_refused_if_the_data_disk_is_not_mounted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_chosen: bool
 ) -> None:
     """`start` refuses an unmounted disk without launching Ray.

@@ -28,12 +28,12 @@ def started_run() -> CrashHistory:
     return run
 
 
-def test_kill_during_pause_does_not_lengthen_next_pause() -> None:
+def test_kill_during_the_restart_backoff_does_not_lengthen_the_next_one() -> None:
     assert [started_run().pause_s for _ in range(4)][-1] == PAUSE_S
     assert [CrashHistory("carts", "n1", "life").pause_s for _ in range(5)] == [2 * PAUSE_S] * 5
 
 
-def test_pause_grows_only_after_repeated_quick_restarts() -> None:
+def test_restart_backoff_grows_only_after_repeated_early_exits() -> None:
     pauses = [started_run().pause_s for _ in range(12)]
     assert pauses[:3] == [0, 0, 0] and pauses[3:6] == [PAUSE_S, 2 * PAUSE_S, 4 * PAUSE_S]
     assert pauses[-1] == MAX_PAUSE_S
@@ -67,7 +67,7 @@ def test_restart_reason_is_visible_to_next_process_and_status(counters: Path) ->
     assert CrashHistory("carts", "n1", "another").problem == ""
 
 
-def test_restarts_are_not_recorded_without_home_or_ray(
+def test_restarts_are_not_recorded_without_a_writable_home_or_an_actor_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert [CrashHistory("carts", "n1", "").early_exits for _ in range(5)] == [0] * 5
@@ -80,7 +80,7 @@ def test_restarts_are_not_recorded_without_home_or_ray(
     assert problem_of("carts", "n1") == ""
 
 
-def test_pause_stays_at_its_limit_in_a_crash_loop_of_days() -> None:
+def test_restart_backoff_stays_at_its_maximum_after_days_of_crashes() -> None:
     run = started_run()
     run.early_exits = 5000
     assert run.pause_s == MAX_PAUSE_S

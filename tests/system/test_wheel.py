@@ -64,7 +64,7 @@ def test_wheel_is_universal_only_without_native_module(
 
 
 @pytest.mark.parametrize("wanted", ["1", "strict", "sanitize"])
-def test_required_build_does_not_fall_back_to_python(
+def test_build_fails_without_a_compiler_if_the_c_extension_is_required(
     wanted: str, hook: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def compiled(sources: Path, folder: str, flags: list[str]) -> Path:

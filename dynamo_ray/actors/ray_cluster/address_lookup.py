@@ -27,7 +27,7 @@ ANSWER_S = 60.0
 def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """Look up a cluster in the Ray cluster at `ray_address`, using a subprocess with a timeout.
 
-    Returns a dict with the cluster's `config`, `secrets`, `view`, member `addresses` and client
+    Returns a dict with the config (`charter`), `secrets`, `view`, member `addresses` and client
     `token`. Raises AuthenticationError if Ray refuses access, else ClusterNotFoundError on failure.
     """
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"

@@ -46,7 +46,7 @@ def ray_address() -> str:
 
 
 def own_ray() -> dict[str, str]:
-    """Describe the local Ray cluster that this process has started, for a profile."""
+    """Return the address and temporary directory of the Ray cluster that this process started."""
     return {"temp_dir": ray_internals.temp_dir(), "address": ray_address()}
 
 

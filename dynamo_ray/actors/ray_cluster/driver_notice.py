@@ -1,4 +1,4 @@
-"""Shows a message at the Ray driver for a process that a task has started.
+"""Prints a message at the Ray driver on behalf of a child process of a Ray task.
 
 Such a process has no connection to Ray that it may use, and the driver may not see its output. So
 it runs `main` in a subprocess (first_seen/ray_task.py).

@@ -1,4 +1,4 @@
-"""Keeps members out of the runtime environment of the job that creates them.
+"""Keeps the cluster's actors from inheriting the `runtime_env` of the Ray job that creates them.
 
 Ray rebuilds an actor's environment when it restarts the actor, and gives up for good if that fails.
 Members outlive the job, and with it its archives, package index and setup hook. So they inherit
@@ -37,7 +37,7 @@ def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) ->
 
 @lru_cache(maxsize=1)
 def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
-    """Return whether these Ray nodes have this release without those fields of the environment."""
+    """Return whether the Ray nodes can import this release without the `runtime_env` `fields`."""
 
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:

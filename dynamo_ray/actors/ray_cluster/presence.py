@@ -1,7 +1,7 @@
 """Finds out which machines Ray has, which of them it drains, and which it cannot reach.
 
 With the settings of cluster.yaml, Ray lists a silent machine as alive for 15 minutes. So a task on
-Ray's head tries to connect to each machine that is in doubt.
+Ray's head tries to connect to each machine whose nodes do not answer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by i
 
 
 class Presence:
-    """Remembers the machine of each Ray node, so that a cluster without changes runs no tasks."""
+    """Tracks which machines are reachable, and caches the machine name of each Ray node."""
 
     def __init__(self) -> None:
         self._machines: dict[str, Machine] = {}
@@ -100,7 +100,7 @@ class Presence:
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines on which a command may start a node. Writes nothing.
 
-    An empty directory is no new disk where the missing disk of one of `staying` is expected.
+    Leaves out a host on which the disk of a node in `staying` is expected, but is not mounted.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -119,7 +119,7 @@ def _alive() -> RayNodes:
 def _expected_disks(
     info: ClusterInfo, members: Sequence[Member], alive: RayNodes
 ) -> dict[str, set[str]]:
-    """Return {Ray node id: the disks that were the only ones with its address or host name}."""
+    """Return {Ray node id: names of the disks last seen at its address or host name, if unique}."""
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)
     records = info.view.nodes()

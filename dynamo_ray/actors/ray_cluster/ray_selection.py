@@ -28,7 +28,7 @@ def is_chosen(ray_address: str | None) -> bool:
 
 
 def needs_new_ray(ray_address: str | None) -> bool:
-    """Return whether `ensure` would start a local Ray cluster."""
+    """Return whether a new local Ray must start: none is chosen, or the address is "local"."""
     is_local = wanted_address(ray_address) == LOCAL_ADDRESS and not is_connected()
     return is_local or not is_chosen(ray_address)
 
@@ -53,7 +53,7 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Remember the options with which the block joins Ray, or refuse those that come too late."""
+    """Record the `ray.init` options used in the block; refuse new ones if already connected."""
     if options is IMPLICIT or not options:
         yield
         return

@@ -163,7 +163,9 @@ def with_token(path: str | Path) -> dict[str, str]:
 
 @SLOWLY
 @pytest.mark.ray
-def test_program_with_token_joins_by_either_address(launched: dict[str, Any]) -> None:
+def test_program_with_token_joins_ray_by_ipv4_or_ipv6_loopback_address(
+    launched: dict[str, Any],
+) -> None:
     port = launched["address"].rpartition(":")[2]
     for address in (launched["address"], f"127.0.0.1:{port}"):
         output = join(launched, address, **with_token(launched["token_path"]))
@@ -238,7 +240,9 @@ print(ray.get(member.look.remote(), timeout=30)[0] == pid, len(before), after)
 @SLOWLY
 @pytest.mark.ray
 @NEEDS_TOKENS
-def test_members_survive_memory_shortage(launched: dict[str, Any]) -> None:
+def test_members_are_not_the_first_targets_of_out_of_memory_killers(
+    launched: dict[str, Any],
+) -> None:
     """Once members have started, neither Ray's memory monitor nor the OOM killer targets them."""
     clean = {k: v for k, v in os.environ.items() if not k.startswith("RAY_")}
     settings = {**with_token(launched["token_path"]), "RAY_ADDRESS": launched["address"]}

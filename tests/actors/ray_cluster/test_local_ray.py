@@ -81,7 +81,7 @@ def test_ray_processes_are_found_without_proc_file_system(
     assert local_ray._pids_of(str(tmp_path / "other")) == set()
 
 
-def test_token_of_other_ray_is_removed_from_environment(
+def test_auth_token_of_another_ray_cluster_is_removed_from_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RAY_AUTH_TOKEN is unset, because Ray would prefer it to our token file."""

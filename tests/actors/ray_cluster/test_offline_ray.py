@@ -118,7 +118,9 @@ def run(program: str, folder: Path, *paths: Path, more_hook: str = "") -> list[s
 
 @pytest.mark.ray
 @pytest.mark.parametrize("start", STARTS)
-def test_ray_contacts_no_other_machine_and_leaves_home_alone(start: str, tmp_path: Path) -> None:
+def test_local_ray_contacts_no_other_machine_and_leaves_the_home_directory_unchanged(
+    start: str, tmp_path: Path
+) -> None:
     home = tmp_path / "home"
     assert run(PROGRAM.format(start=start, home=str(home)), tmp_path, ROOT) == ["192.0.2.1"]
     assert {one.name for one in home.iterdir()} <= {BOOTSTRAP, ".ray"}  # .ray holds Ray's token
@@ -275,7 +277,7 @@ def test_benchmark_applies_the_settings_before_it_imports_ray(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_unrecognised_ray_start_of_an_earlier_release_fails(
+def test_earlier_release_cannot_start_ray_without_the_offline_wrapper(
     is_offline: bool, tmp_path: Path
 ) -> None:
     old = sources("", tmp_path / "old")

@@ -77,14 +77,18 @@ def killing(cluster: DrillCluster, name: str, after_s: float = 3.0) -> Callable[
     return kill
 
 
-def test_a_node_is_added(whole: DrillCluster, home: Path, keep: Keep) -> None:
+def test_adding_a_node_under_load_causes_no_failed_requests(
+    whole: DrillCluster, home: Path, keep: Keep
+) -> None:
     drilled = keep(changed(whole, home, "a node is added", "node", "add", "n6"))
     assert_nothing_failed(drilled)
     assert drilled.strict_failed == 0
     assert "n6" in names(whole)
 
 
-def test_a_node_is_removed(whole: DrillCluster, home: Path, keep: Keep) -> None:
+def test_removing_a_node_under_load_causes_no_failed_requests(
+    whole: DrillCluster, home: Path, keep: Keep
+) -> None:
     drilled = keep(changed(whole, home, "a node is removed", "node", "remove", "n1"))
     assert_nothing_failed(drilled)
     assert drilled.strict_failed == 0

@@ -168,7 +168,7 @@ def test_altered_history_is_rejected_by_its_checker(
     assert not judging.judged(history)[checker].ok
 
 
-def test_failures_and_gaps_are_counted_from_fault_on() -> None:
+def test_failed_requests_and_outages_are_counted_only_after_the_fault() -> None:
     """Only requests after the fault count. A gap is a worker's time without a successful reply."""
     history = History()
     times = [

@@ -80,7 +80,7 @@ def carts(folder: Path, has_labels: bool) -> Iterator[Machines]:
 
 
 @pytest.mark.parametrize("has_labels", [True, False], ids=["labels", "spread"])
-def test_cluster_follows_a_new_a_silent_a_returning_and_a_drained_machine(
+def test_nodes_adapt_as_ray_machines_join_go_silent_return_and_drain(
     carts: Machines, has_labels: bool
 ) -> None:
     for name in ("m1", "m2", "m3"):

@@ -11,7 +11,9 @@ from tests.system.machines import hosts
 from tests.system.machines.hosts import NEEDED, SSH_NEEDED, missing
 
 
-def test_missing_programs_and_rights_are_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tools_and_privileges_for_network_namespaces_are_listed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hosts.sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(shutil, "which", lambda program: None)
@@ -21,6 +23,8 @@ def test_missing_programs_and_rights_are_listed(monkeypatch: pytest.MonkeyPatch)
         assert f"(package {package})" in text
 
 
-def test_only_linux_is_listed_as_missing_on_other_systems(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prerequisite_check_outside_linux_reports_only_that_linux_is_needed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hosts.sys, "platform", "darwin")
     assert missing() == ["Linux, for namespaces"]

@@ -151,7 +151,7 @@ def test_start_with_more_replicas_than_machines_is_refused(carts: Machines) -> N
     assert "but only 3 machines of the Ray cluster have the label" in " ".join(output.split())
 
 
-def test_added_node_shares_machine_but_no_replicas_with_its_node(carts: Machines) -> None:
+def test_two_nodes_on_one_machine_never_hold_replicas_of_the_same_key(carts: Machines) -> None:
     """With four nodes on three machines, each key's replicas are still on three machines."""
     with a_spare(carts) as added:
         nodes = {node["name"]: node for node in carts.status()["nodes"]}

@@ -19,7 +19,7 @@ def watched(*seen: tuple[float, str, dict[str, Any]]) -> Watched:
     return watch
 
 
-def test_recorded_reports_give_the_first_time_that_a_condition_held() -> None:
+def test_status_history_gives_the_time_until_a_condition_first_held() -> None:
     watch = watched(
         (1.0, "n1", report()),
         (2.0, "c1", report("n2")),

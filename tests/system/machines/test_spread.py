@@ -95,7 +95,7 @@ def test_members_return_after_ray_restarts_on_every_worker(carts: Machines) -> N
     assert "world" in store(carts, "get hello --read 3")
 
 
-def test_coordinator_comes_and_goes_with_its_node_unless_their_number_is_fixed(
+def test_coordinator_is_added_and_removed_with_its_node_unless_the_pool_is_fixed(
     carts: Machines,
 ) -> None:
     join(carts, carts.others["m4"])

@@ -134,7 +134,9 @@ def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> 
 
 
 @pytest.mark.extended
-def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path) -> None:
+def test_linearizable_keys_are_refused_until_every_node_is_known_to_be_upgraded(
+    tmp_path: Path,
+) -> None:
     """Exact keys stay off while one node is down, because it may return with an old release."""
     folder = tmp_path / "data"
 
@@ -159,7 +161,9 @@ def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path
     run(scenario())
 
 
-def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) -> None:
+def test_node_with_a_new_disk_votes_in_paxos_only_after_all_nodes_are_upgraded(
+    tmp_path: Path,
+) -> None:
     """A node with a new disk must not block an upgrade by waiting for votes from old nodes."""
     folder = tmp_path / "data"
 
@@ -186,7 +190,7 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
 
 
 @pytest.mark.extended
-def test_replica_is_not_transferred_before_its_target_supports_exact_keys(
+def test_replica_is_not_transferred_before_its_target_supports_linearizable_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slot waits until its target can vote. Otherwise exact keys could be refused forever."""
@@ -221,7 +225,7 @@ def test_replica_is_not_transferred_before_its_target_supports_exact_keys(
     run(scenario())
 
 
-def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
+def test_data_directory_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
     shutil.copytree(STORED / "n1", tmp_path / "n1")
     disk = RealDisk(tmp_path / "n1")
     identity = identities.load(disk)
@@ -231,7 +235,7 @@ def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
         identities.load(disk)
 
 
-def test_exact_keys_work_once_the_last_node_supports_them(
+def test_linearizable_keys_work_once_the_last_node_supports_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Exact keys wait for a node that mimics release 0.1 by reporting no feature level."""

@@ -64,7 +64,7 @@ def interrupt(fake, **given):
     fake.found["n2"] = replace(fake.found["n2"], state="up")
 
 
-def test_interrupted_change_is_shown_and_resumed(fake):
+def test_interrupted_settings_change_is_shown_and_resumed(fake):
     interrupt(fake, r=3)
     assert reconfiguring.current("carts")[1] == ["c1", "c2", "n3"]
     assert [*change(r=3).members] == fake.done == ALL[2:]
@@ -94,14 +94,14 @@ def test_change_that_cannot_be_saved_is_refused(fake):
         change(r=3)
 
 
-def test_weaker_guarantee_needs_force(fake):
+def test_settings_change_that_weakens_a_guarantee_needs_force(fake):
     with pytest.raises(SettingsError, match="miss an acknowledged write"):
         change(r=1)
     assert not fake.done
     assert change(True, r=1).changes == {"r": (2, 1)}
 
 
-def test_later_starts_keep_a_change_and_refuse_to_weaken_it(fake):
+def test_later_starts_keep_changed_settings_and_refuse_weaker_ones(fake):
     change(durability="synced", limits={"key_bytes": 2000})
     for old in ({"durability": "written"}, {"limits": {"key_bytes": 1024}}, {"w": 3}):
         with pytest.raises(SettingsError):
@@ -118,7 +118,7 @@ def test_restart_takes_only_the_named_members(fake, names, order):
 
 
 @pytest.mark.parametrize("other", [{"runs": "0.1.0"}, {"installed": "9.0"}])
-def test_restart_never_changes_a_release(fake, other):
+def test_restart_is_refused_if_it_would_change_a_members_release(fake, other):
     fake.found["n1"] = replace(fake.found["n1"], **other)
     with pytest.raises(BadRequestError):
         reconfiguring.restart("carts", ["n1"], False, 5)

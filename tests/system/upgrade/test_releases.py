@@ -9,7 +9,7 @@ import pytest
 from tests.system.upgrade.releases import Installed, release
 
 
-def test_ray_of_any_release_would_find_a_bootstrap_file_in_a_temporary_home(
+def test_environments_for_testing_releases_have_a_temporary_home_with_a_ray_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "local")

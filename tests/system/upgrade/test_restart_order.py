@@ -223,7 +223,7 @@ def test_upgrade_restarts_no_member_while_another_is_down(
     assert fake.done == []
 
 
-def test_substitute_serves_while_the_only_coordinator_restarts(
+def test_temporary_coordinator_serves_while_the_only_coordinator_restarts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fake = install_fake(monkeypatch, FakeCluster("c1"))
@@ -233,7 +233,7 @@ def test_substitute_serves_while_the_only_coordinator_restarts(
 
 
 @pytest.mark.parametrize("ends", [0, 1])
-def test_next_upgrade_removes_a_leftover_substitute_coordinator(
+def test_next_upgrade_removes_a_leftover_temporary_coordinator(
     monkeypatch: pytest.MonkeyPatch, ends: int
 ) -> None:
     """The next upgrade stops a substitute coordinator that an interrupted upgrade left running."""
@@ -321,7 +321,7 @@ def test_member_that_returns_without_tls_fails_the_upgrade(
     assert fake.done == ["n1"]
 
 
-def test_upgrade_without_encrypt_option_keeps_each_encryption(
+def test_upgrade_without_encrypt_option_keeps_each_members_tls_mode(
     fake: FakeCluster, kept: list[str]
 ) -> None:
     fake.found["n2"] = replace(fake.found["n2"], encrypt="/tls")
@@ -343,7 +343,7 @@ def test_upgrade_to_unusable_encryption_restarts_no_member(
     assert fake.done == kept == []
 
 
-def test_upgrade_to_secret_is_refused_while_redis_port_is_on(
+def test_switch_to_shared_secret_tls_is_refused_while_redis_port_is_on(
     fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_setting, "read", lambda cluster_id: 6379)

@@ -92,7 +92,9 @@ def test_builds_with_the_same_version_number_are_told_apart_and_upgraded(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("installed", ["0.7.0.dev0"], indirect=True)
-def test_build_with_other_module_paths_is_managed_and_upgraded(installed: Installed) -> None:
+def test_cluster_running_the_old_module_layout_can_be_managed_and_upgraded(
+    installed: Installed,
+) -> None:
     before = {one.pid for one in seen(installed).nodes}
     with ExitStack() as stack:
         clients = [Working(installed, release, release) for release in (OLD, NEW)]

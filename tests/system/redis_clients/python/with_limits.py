@@ -24,25 +24,25 @@ def test_fixed_window_admits_exactly_the_limit(storage):
     assert limiter.hit(LIMIT, "user")
 
 
-def test_fixed_window_ends(storage):
+def test_fixed_window_admits_requests_again_after_it_ends(storage):
     limiter, limit = strategies.FixedWindowRateLimiter(storage), parse("1 per 2 seconds")
     assert [limiter.hit(limit), limiter.hit(limit)] == [True, False]
     time.sleep(2.1)
     assert limiter.hit(limit)
 
 
-def test_reset(storage):
+def test_storage_reset_clears_the_rate_limit(storage):
     limiter = strategies.FixedWindowRateLimiter(storage)
     assert limiter.hit(LIMIT, cost=5)
     storage.reset()
     assert limiter.hit(LIMIT)
 
 
-def test_sliding_window(storage):
+def test_sliding_window_admits_exactly_the_limit(storage):
     limiter = strategies.SlidingWindowCounterRateLimiter(storage)
     assert sum(limiter.hit(LIMIT) for _ in range(6)) == 5
 
 
-def test_moving_window(storage):
+def test_moving_window_admits_exactly_the_limit(storage):
     limiter = strategies.MovingWindowRateLimiter(storage)
     assert sum(limiter.hit(LIMIT) for _ in range(6)) == 5

@@ -9,7 +9,7 @@ from litellm.caching.caching import Cache
 from litellm.caching.redis_cache import RedisCache
 
 
-async def test_values_and_batches(url):
+async def test_batch_get_reflects_single_and_pipelined_writes(url):
     cache = RedisCache(url=url)
     cache.set_cache("a", {"a": 1}, ttl=100)
     await cache.async_set_cache_pipeline([("b", 2), ("c", 3)], ttl=100)
@@ -17,7 +17,7 @@ async def test_values_and_batches(url):
     assert await cache.async_batch_get_cache(["a", "b", "c"]) == {"a": {"a": 1}, "b": 2, "c": None}
 
 
-async def test_counters(url):
+async def test_counters_add_up_and_keep_their_ttl(url):
     cache = RedisCache(url=url)
     assert [await cache.async_increment("spent", 1.25, ttl=100) for _ in range(2)] == [1.25, 2.5]
     assert cache.increment_cache("requests", 3, ttl=100) == 3

@@ -12,7 +12,7 @@ async def store(url):
         yield store
 
 
-async def test_put_get_delete(store):
+async def test_value_can_be_put_read_and_deleted_within_its_collection(store):
     await store.put("a", {"text": "žluťoučký"}, collection="one")
     assert await store.get("a", collection="one") == {"text": "žluťoučký"}
     assert await store.get("a", collection="other") is None
@@ -20,7 +20,7 @@ async def test_put_get_delete(store):
 
 
 @pytest.mark.parametrize("ttl", [None, 100])
-async def test_batches(store, ttl):
+async def test_many_values_can_be_put_read_and_deleted_at_once(store, ttl):
     keys = [f"key{number}" for number in range(100)]
     values = [{"key": key} for key in keys]
     await store.put_many(keys, values, ttl=ttl)

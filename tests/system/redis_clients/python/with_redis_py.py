@@ -30,7 +30,7 @@ def test_wrong_password_is_refused(url, protocol):
         redis.Redis.from_url(url.replace("@", "x@"), protocol=protocol).get("a")
 
 
-def test_strings_and_lifetimes(client):
+def test_binary_strings_are_stored_with_their_ttl(client):
     value = bytes(range(256)) * 1000
     assert client.set(b"\x00\r\n", value, nx=True, ex=100)
     assert client.set(b"\x00\r\n", "other", nx=True) is None
