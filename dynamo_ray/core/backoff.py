@@ -36,12 +36,12 @@ class Backoff:
         self._next_s, self._ends_at = self._first_s, inf
 
     def next_s(self) -> float:
-        """Return the next pause, and lengthen the one after it."""
+        """Return the next pause in seconds, and lengthen the one after it."""
         pause_s, self._next_s = self._next_s, min(self._max_s, self._factor * self._next_s)
         return self._with_jitter(pause_s)
 
     def nth_s(self, number: int) -> float:
-        """Return the pause with this number, from 0, for a caller that counts its own attempts."""
+        """Return the pause in seconds before retry `number` (from 0), without advancing."""
         growth = self._factor ** min(number, MAX_EXPONENT)
         return self._with_jitter(min(self._max_s, self._first_s * growth))
 

@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 def batches_of(sized: Iterable[tuple[T, int]], max_items: int, max_bytes: int) -> Iterator[list[T]]:
-    """Yield the items of (item, size) pairs in order. One above `max_bytes` is a batch alone."""
+    """Group (item, size) pairs into batches of items. An oversized item gets its own batch."""
     batch: list[T] = []
     total = 0
     for item, size in sized:

@@ -115,7 +115,7 @@ def _refusal(name: str, old: Any, new: Any) -> str:
 
 
 def weakenings(old: Settings, new: Settings) -> Iterator[str]:
-    """Yield what programs can no longer rely on after a change. Such a change must be forced."""
+    """Yield a warning for each guarantee that changing from `old` to `new` settings weakens."""
     levels = list(Durability.__members__)
     for name, (before, after) in differences(old, new).items():
         risk = _RISKS_OF_LESS.get(name, "") if after < before else ""
@@ -165,7 +165,7 @@ def _next_step(running: Collection[Settings], wanted: Settings) -> Settings:
 
 
 def how_to_allow(limit: str, size: int = 0) -> str:
-    """Return the advice for a request that needs `limit`, a field of Limits, to be `size`."""
+    """Return advice for an error message: how to raise the setting `limits.<limit>` to `size`."""
     if size > (most := 65_535 if limit == "key_bytes" else MAX_BYTES):
         return f"make it smaller, because limits.{limit} can be raised only to {most:,}"
     value = f"{-(-size // MIB)}MiB" if size > MIB else size or "N"

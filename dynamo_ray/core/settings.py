@@ -84,12 +84,12 @@ class Times:
 
     @property
     def peer_s(self) -> float:
-        """The time-out of background requests from one node to another."""
+        """The time-out in seconds of background requests from one node to another."""
         return self.timeout_max_s / 2
 
     @property
     def remember_s(self) -> float:
-        """How long a node keeps the put id of an overwritten version, to recognise a late retry."""
+        """Seconds for which a node keeps an overwritten put's id, to recognise a late retry."""
         return 10 * self.timeout_max_s
 
     @property

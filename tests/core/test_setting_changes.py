@@ -32,7 +32,7 @@ def verdict(name, value):
 
 
 @pytest.mark.parametrize("name", flat(OLD))
-def test_table_says_how_each_setting_can_change(name):
+def test_documented_table_matches_how_each_setting_can_change(name):
     usual = flat(OLD)[name]
     if name == "durability":
         less, more = "memory", "synced"
@@ -104,6 +104,6 @@ def test_timeouts_change_in_steps_that_keep_tombstone_removal_safe(timeout_s, li
         assert running == [wanted]
 
 
-def test_endless_restarts_are_refused():
+def test_change_that_needs_too_many_rolling_restarts_is_refused():
     with pytest.raises(SettingsError, match="stop the cluster"):
         steps([OLD], changed(OLD, {"times": {"timeout_s": 1e9}}))

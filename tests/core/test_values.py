@@ -26,7 +26,7 @@ class Pair:
     right: int = 0
 
 
-def test_values_are_equal_by_kind_and_fields() -> None:
+def test_value_objects_are_equal_if_their_class_and_fields_are() -> None:
     assert Pair(1) == Pair(1, 0) != Pair(1, 1)
     assert hash(Pair(1)) == hash(Pair(1, 0))
     assert Fetched([None], True) != Minted([None], True)
@@ -34,13 +34,13 @@ def test_values_are_equal_by_kind_and_fields() -> None:
     assert repr(Pair(1, 2)) == "Pair(left=1, right=2)"
 
 
-def test_value_refuses_new_attributes() -> None:
+def test_value_object_refuses_new_attributes() -> None:
     with pytest.raises(AttributeError):
         Pair(1).other = 2  # type: ignore[attr-defined]
 
 
 @pytest.mark.extended
-def test_type_checker_refuses_to_change_a_value(tmp_path: Path) -> None:
+def test_type_checker_rejects_assignment_to_a_field_of_a_value_object(tmp_path: Path) -> None:
     """Run mypy with the directory and options of `make lint`, so that its cache is reused."""
     changed = tmp_path / "changed.py"
     changed.write_text(CHANGED)

@@ -102,7 +102,7 @@ class Attempts(Generic[C]):
         return self._try_next()
 
     def add(self, reachable: Sequence[C]) -> None:
-        """Try next those of the `reachable` coordinators that are new to this request."""
+        """Put newly discovered coordinators at the front of this request's failover order."""
         new = [one for one in reachable if one not in self._coordinators]
         self._coordinators += new
         self._left[:0] = [Attempt(one, self._message) for one in new]

@@ -1,4 +1,4 @@
-"""The client side of exact keys, for the Python client, the Redis server and `first_seen`.
+"""The client side of exact (linearizable) keys, for Python, the Redis server and `first_seen`.
 
     begin ─► request ─► on_reply ─┬─ a result, or a failure that is final ─► end
       ▲         ▲                 │
@@ -111,7 +111,7 @@ class ExactClient:
         return ClientExact(keys, kinds, values, conditions, ttls_ms, ids, settled_ms, again)
 
     def on_reply(self, reply: ExactDone, wall_ms: int, ids: Sequence[bytes] = ()) -> None:
-        """Learn the cluster's time from a reply to writes. Only `keeps_own_time` needs `ids`."""
+        """Correct the timestamps of future ids by the cluster's time in the reply to `ids`."""
         is_refused = bool(reply.failures) and any(map(is_id_refused, reply.failures))
         if not self._keeps_own_time:
             self._corrected.learn(reply.clock, wall_ms, is_refused)
@@ -120,7 +120,7 @@ class ExactClient:
             self._corrected.learn(reply.clock, wall_ms, self._generator_of(ids) is self._corrected)
 
     def end(self, ids: Sequence[bytes]) -> None:
-        """End the ids of one call of `begin`. Owners may refuse them from now on."""
+        """Mark the operation ids from one `begin` as finished. Owners may refuse them from now."""
         if (generator := self._generator_of(ids)) is not None:
             generator.end(ids)
 
@@ -146,7 +146,7 @@ class ExactClient:
 
 
 class BatchPolicy(NamedTuple):
-    """When a BatchQueue sends a request, and how large the reply may get.
+    """The rules for when a BatchQueue sends a request, and how large the reply may get.
 
     Few requests in flight make large batches, which cost less per key. So only `max_fresh` may be
     younger than `fresh_s`. Older ones do not count, so that a hung owner delays no other keys.

@@ -1,4 +1,4 @@
-"""Generates the ids by which owners recognise retried operations on exact keys.
+"""Generates the ids by which owners recognise retried operations on linearizable keys.
 
 An id has 16 bytes: a timestamp (u64, ms since 1970), the client id (5 bytes) and a counter (u24).
 
@@ -18,7 +18,7 @@ SET_BACK_MS = 1000
 
 
 class IdGenerator:
-    """The ids of one client, and which of them are open. exact.py decides when they end."""
+    """Generates one client's operation ids, and tracks which operations are unfinished."""
 
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
@@ -49,7 +49,7 @@ class IdGenerator:
 
     @property
     def settled_ms(self) -> int:
-        """The time before which all operations have ended."""
+        """The wall time in ms such that all operations begun before it have finished."""
         return min(self._open, default=self._latest_ms)
 
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:

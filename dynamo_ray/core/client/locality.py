@@ -1,4 +1,4 @@
-"""Which coordinators a client connects to, in a cluster on several machines.
+"""Chooses the coordinators that a client connects to, in a cluster on several machines.
 
 A client keeps a few connections, whatever the size of the cluster: at least two in its own zone,
 and one in each of two other zones. Each client ranks the coordinators differently, which spreads
@@ -44,7 +44,7 @@ class Choice(NamedTuple):
 
 
 class Locality:
-    """A client's knowledge of where it and the coordinators are. `seed` differs between clients."""
+    """Chooses a client's coordinators by zone and ping time. `seed` spreads clients over them."""
 
     def __init__(self, seed: bytes) -> None:
         self.zone = ""
@@ -85,11 +85,11 @@ class Locality:
         self._late_until = min(max(now, self._late_until) + 1, now + 2 * LATE_BURST)
 
     def on_needed(self, name: str, now: float) -> None:
-        """Record that a request is meant for this coordinator, wherever it is."""
+        """Record that a request needs this coordinator, so that a connection to it is kept."""
         self._needed_at[name] = now
 
     def on_round_trip(self, name: str, took_s: float, now: float) -> bool:
-        """Record the time of a ping. Return True if that may change the choice."""
+        """Record a ping's duration. Return True if the choice of coordinators may change."""
         zone = self._records[name].zone
         self._slowest[zone] = max(took_s, self._slowest_s(zone, now)), now
         is_quickest = took_s < self._quickest_s.get(zone, inf)
@@ -98,7 +98,7 @@ class Locality:
         return self._failed_at.pop(name, None) is not None or is_quickest
 
     def on_operations(self, count: int, now: float) -> bool:
-        """Count single-key operations. Return True if they have made the client busy."""
+        """Count operations. Return True if their rate has just become enough to route by key."""
         if now > self._counted_from + 1:
             self._operations, self._counted_from = 0, now
         self._operations += count
@@ -114,7 +114,7 @@ class Locality:
         return name in self._failed_at
 
     def slowest_round_trip_s(self, name: str, now: float) -> float:
-        """Return the longest recent time of a ping to this coordinator's zone, or else infinity."""
+        """Return the slowest recent ping to this coordinator's zone, or infinity if unknown."""
         zone = self._records[name].zone
         is_trusted = zone in self._slowest and self._late_until < now + LATE_BURST - 1
         return self._slowest_s(zone, now) if is_trusted else inf

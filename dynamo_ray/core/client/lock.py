@@ -1,4 +1,4 @@
-"""The decisions of one holder of a lock, an exact key with a lifetime and the holder's name.
+"""The state machine of a lock's holder. A lock is a linearizable key with a TTL.
 
 The machine asks for one request at a time. Every write is conditional, either on the key's absence
 or on a version that was seen with this holder's value, so it cannot touch another's lock. The lease
@@ -27,7 +27,7 @@ class Terms(NamedTuple):
 
     @property
     def notice_s(self) -> float:
-        """How long before the end of its lease a holder that cannot renew is told to stop."""
+        """Seconds before its lease ends at which a holder that cannot renew is told to stop."""
         return 0.0 if self.is_fenced else min(MAX_NOTICE_S, self.ttl_s / 6)
 
 
@@ -55,7 +55,7 @@ class Step(NamedTuple):
 
 
 class Fault(Enum):
-    """What the failure of a request means."""
+    """The ways in which a request for a lock can fail, which decide whether it is retried."""
 
     NOT_APPLIED = auto()
     UNKNOWN = auto()
@@ -110,13 +110,13 @@ class LockMachine:
             self._timeout_s = min(self._timeout_s, timeout_s)
 
     def release(self, now: float) -> None:
-        """Give up the lock or the wait for it. A write in flight must still be reported."""
+        """Start to release the lock, or stop waiting for it. Still pass in any pending result."""
         if self.phase not in (Phase.RELEASING, Phase.ENDED):
             self._loss = self.loss(now)
             self.phase, self._due_at, self._failures = Phase.RELEASING, now, 0
 
     def next_step(self, now: float) -> Step | None:
-        """Return what to do now, or None if there is nothing to do before `release` or after it."""
+        """Return the next request or sleep, or None if the lock has been lost or released."""
         self._note_loss(now)
         if self.phase is Phase.ACQUIRING and self._rival_version and now >= self._give_up_at:
             self.release(now)
@@ -158,7 +158,7 @@ class LockMachine:
         self.phase, self.error, self.rival = Phase.HOLDING, None, None
 
     def on_seen(self, version: int, value: bytes | None, now: float) -> None:
-        """Take the key's state from a get, a wait or a refused write, which may lack the value."""
+        """Handle the lock key's version and value, as seen by a get, a wait or a refused write."""
         self._note_loss(now)
         self._must_read = bool(version) and value is None
         if self._must_read:

@@ -73,7 +73,7 @@ def count_of(reply: Any) -> int:
 
 
 def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
-    """Mark the rejected exact-key writes in `reply` as "outcome unknown", unless `are_final`.
+    """Mark the rejected linearizable writes in `reply` as "outcome unknown", unless `are_final`.
 
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
     flight and could still succeed.
@@ -133,7 +133,7 @@ def select_rows(message: Any, rows: Sequence[int]) -> Any:
 def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool) -> Any:
     """Return `reply` with the results at the indexes `rows` replaced by those in `retry_reply`.
 
-    `strict` is True if the request did not count stand-ins towards its quorum.
+    `strict` is True if the request did not count fallback replicas towards its quorum.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]

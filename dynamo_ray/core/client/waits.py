@@ -1,4 +1,4 @@
-"""Decides when a client reads and watches the exact keys for which its callers wait.
+"""Decides when a client reads and watches the linearizable keys whose change callers await.
 
     new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
                        ▲              │ no
@@ -101,7 +101,7 @@ class Waits(Generic[W]):
         return keys
 
     def on_read(self, key: bytes, version: int, now: float) -> list[W]:
-        """Return the waiters that get the state which was read."""
+        """Handle a read of `key`. Remove and return the waiters for which `version` is new."""
         one = self._end_read(key, None, now)
         ended = _pop_all(one, [after for after in one.waiting if is_newer(version, after)])
         if version != one.seen:
@@ -113,7 +113,7 @@ class Waits(Generic[W]):
         return ended
 
     def on_read_failed(self, key: bytes, error: Exception, may_retry: bool, now: float) -> list[W]:
-        """Return the waiters that get the error."""
+        """Handle a failed read of `key`. Return the waiters to fail: none if it may be retried."""
         one = self._end_read(key, error, now)
         ended = [] if may_retry else _pop_all(one, list(one.waiting))
         one.pause_s = max(one.pause_s, FIRST_PAUSE_S)
@@ -158,7 +158,7 @@ class Waits(Generic[W]):
         return self._subscription.next_poll()
 
     def on_polled(self, poll: ClientPoll, outcome: Notices | None, now: float) -> bool:
-        """Handle the reply to a poll, or None if it failed. Return False to change coordinators."""
+        """Handle a poll's reply (None if it failed). Return False to switch coordinators."""
         if not self._subscription.is_open(poll.number):
             return True
         if outcome is None or outcome.is_lost:

@@ -1,1 +1,1 @@
-"""How a coordinator handles client requests: it routes them to nodes and counts the quorum."""
+"""The coordinator's logic: routes client requests to nodes, and counts the quorum."""

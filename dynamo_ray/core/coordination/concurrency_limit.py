@@ -47,12 +47,12 @@ class ConcurrencyLimit:
 
     @property
     def light_room(self) -> int:
-        """How much more weight can be in progress before answers begin to adapt the limit."""
+        """The work, in bytes, that may still start before half of the limit is in use."""
         return (self.size - 1) // 2 - self.in_progress
 
     @property
     def inline_keys(self) -> int:
-        """How many keys keep the nodes busy. The inline server's answers do not adapt `size`."""
+        """The number of keys that C code may have in flight. It grows with the round trip."""
         trip_s = min(FAR_S, max([NEAR_S, *self._min_rtt_s.values()]))
         return int(TARGET_QUEUED / KEY_COST * trip_s / NEAR_S)
 

@@ -1,8 +1,8 @@
 """The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
 
-A client's request is split into groups of keys with the same route, and each group gets its own Put
-or Get state machine. These keep running after the client has its answer, to finish replication or
-read repair.
+A client's request is split into groups of keys with the same owners, and each group gets its own
+Put or Get state machine. These keep running after the client has its answer, to finish replication
+or read repair.
 """
 
 from __future__ import annotations
@@ -76,11 +76,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return the weight of a request on the fast path, with the values that it will read."""
+        """Return a fast-path request's estimated work in bytes, including the values to read."""
         return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
-        """Return the limits for the client's requests during inline serving.
+        """Return the limits within which C code may serve this client without calling Python.
 
         Within them, requests affect neither the concurrency limit nor the fair queue. So their
         order does not matter, and `on_inline_ended` needs only totals.
@@ -127,14 +127,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self._effects()
 
     def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
-        """Stop counting a request of the fast path, because `take_over` will count it again."""
+        """Remove a request from the load counters as it falls back from C code to Python."""
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
         elif isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
-        """Record what gets on the fast path have found.
+        """Record the stale replicas that gets on the fast path have found.
 
         `keys` has each key whose repair is delayed, with its size. `missed_ms` has the ages of the
         writes that answers have missed.
@@ -203,7 +203,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _without_recent(
         self, operation: Operation, effects: Sequence[OperationEffect]
     ) -> list[OperationEffect]:
-        """Return a get's last effects without the read repairs that can wait."""
+        """Return a get's effects, minus read repairs of writes that may still be in flight."""
         left: list[OperationEffect] = []
         for effect in effects:
             if not isinstance(effect, Send) or not isinstance(effect.message, Merge):

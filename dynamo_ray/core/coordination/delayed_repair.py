@@ -20,7 +20,7 @@ BATCH_KEYS = 1000
 
 
 def age_ms(state: bytes, wall_ms: int) -> int | None:
-    """Return how long before `wall_ms` a state's newest version was minted, if it has any."""
+    """Return the age in ms, at `wall_ms`, of a key's newest version, or None if it has none."""
     return min((wall_ms - version.wall_ms for version in decode(state).versions), default=None)
 
 
@@ -33,7 +33,7 @@ def _may_be_in_flight(state: bytes, wall_ms: int) -> bool:
 
 
 class DelayedRepairs:
-    """The keys to read again, with their sizes: at most those that the last two ticks read."""
+    """The keys whose read repair is postponed by one or two ticks, with their sizes in bytes."""
 
     def __init__(self, batch_bytes: int) -> None:
         self._batch_bytes = batch_bytes // 2  # the states may grow meanwhile
@@ -44,7 +44,7 @@ class DelayedRepairs:
         self._new[key] = max(size, self._new.get(key, 0))
 
     def filter(self, repair: Merge, read_at_ms: int) -> Merge | None:
-        """Delay the recent states of a read repair. Return the rest, which is to be sent now."""
+        """Postpone the read repair of just-written keys. Return the other keys' repair, if any."""
         rows = []
         for row, (key, state) in enumerate(zip(repair.keys, repair.states, strict=True)):
             if _may_be_in_flight(state, read_at_ms):

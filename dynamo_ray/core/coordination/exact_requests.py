@@ -1,4 +1,4 @@
-"""Handles requests for exact keys at a coordinator.
+"""Handles requests for exact (linearizable) keys at a coordinator.
 
 Each operation is forwarded to one owner, which acts as its proposer. Gets first try a quorum read.
 """
@@ -38,7 +38,7 @@ NOT_DONE = "no owner of the key could complete the operation before the time-out
 
 
 class RowGroup(KeyGroup):
-    """A group of operations on exact keys that belong to one request and have the same owners."""
+    """The operations on linearizable keys that belong to one request and have the same owners."""
 
     __slots__ = ("epoch", "read")
     results: ExactResults
@@ -48,7 +48,7 @@ class RowGroup(KeyGroup):
 
 
 class OwnerRequest:
-    """A coordinator's attempt to have one owner run a group of operations on exact keys."""
+    """A coordinator's attempt to have one owner propose operations on linearizable keys."""
 
     __slots__ = (
         "again",

@@ -1,4 +1,4 @@
-"""Collects the results of a client's operations on exact keys at a coordinator.
+"""Collects the results of a client's operations on exact (linearizable) keys at a coordinator.
 
 The coordinator may send an operation to several owners in turn. It still takes effect at most once,
 because the key stores the ids of applied operations.
@@ -23,7 +23,7 @@ from dynamo_ray.core.settings import Limits
 
 
 class ExactResults(RowResults):
-    """Collects the result of each operation in a client's request for exact keys.
+    """Collects the result of each operation in a client's request for linearizable keys.
 
     `copies[i]` counts the attempts to run operation i that may still take effect. No new attempt
     starts after the monotonic time `retry_until`.

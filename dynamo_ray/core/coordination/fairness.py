@@ -94,7 +94,7 @@ class FairQueue:
         return size <= LIGHT_BYTES
 
     def small_room(self, client: Hashable) -> int:
-        """Return how many keys of `client` may skip the queue during inline serving."""
+        """Return how many more keys of `client`'s small requests may bypass the fair queue."""
         return SMALL_KEYS - self._in_progress.get(client, 0)
 
     def add(self, request: QueuedRequest) -> None:
@@ -152,7 +152,7 @@ class FairQueue:
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:
-        """True if the values that the client reads cost more than their keys."""
+        """True if the client's recent reads averaged more than KEY_COST bytes per value."""
         return self._value_sizes.get(client, 0) > KEY_COST
 
     def on_found(self, client: Hashable, size: int, keys: int) -> None:

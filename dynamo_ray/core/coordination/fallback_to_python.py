@@ -31,7 +31,8 @@ class FastPathRequest:
 class Allowance(NamedTuple):
     """The limits within which C code may begin and answer requests without the state machine.
 
-    `weight` and `requests` limit the inline server's unanswered requests, of all clients together.
+    `weight` and `requests` limit the bytes and number of unanswered requests, of all clients
+    together.
 
     A request is *small* if it weighs at most `small_weight` for each key, and its client's small
     requests have at most `small_keys` keys. Those do not count against `weight`. One with several
@@ -49,7 +50,7 @@ class Allowance(NamedTuple):
 
 
 class InlineTotals(NamedTuple):
-    """The requests of one kind that the inline server has begun and answered."""
+    """The counts and latencies of the requests of one kind that C code has served by itself."""
 
     requests: int
     keys: int

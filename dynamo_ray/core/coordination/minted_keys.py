@@ -1,4 +1,4 @@
-"""The per-key results of minting a batch of puts: new states, contexts and failures."""
+"""The per-key results of assigning versions to a batch of puts: states, contexts and failures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OVERLOADED_TEXT = "the storage nodes are overloaded"
 
 
 class MintedKeys:
-    """The per-key results of one Mint request. `live` holds the indexes of the accepted keys."""
+    """The versions that a node assigned to a batch of puts. `live` indexes the accepted keys."""
 
     # Class-level defaults save time, because most puts change few of them.
     _failures: Sequence[Failure] = ()
@@ -30,10 +30,10 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
-        """Store the per-key results of `minted`, the first reply to a mint request.
+        """Store the per-key results from the first node that assigned versions to these puts.
 
-        Returns True if marks were added to the states, which the minting node then needs too. `w`
-        is the write quorum. `may_repeat` is True if a second node may mint the same puts.
+        Returns True if duplicate-put markers were added, which that node then needs too. `w` is the
+        write quorum. `may_repeat` is True if a second node may apply the same puts.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.
@@ -58,7 +58,7 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge in the reply of a second node that minted the same puts.
+        """Merge in the reply of a second node that assigned versions to the same puts.
 
         Returns True if that changed any of the states that are to be replicated.
         """

@@ -1,4 +1,4 @@
-"""Chooses the nodes that are to mint a put."""
+"""Chooses the node that mints a put (assigns its version), and the next ones if that fails."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ class MintAttempts:
         return was
 
     def requeue(self, node: bytes) -> None:
-        """Try `node` again for the next mint, because its mint request was never sent."""
+        """Make `node` the next to be tried for the put, because its request was never sent."""
         if self.on_end(node):
             self._upcoming.insert(0, node)
 
     def on_late(self, node: bytes) -> bool:
-        """Record that `node` is slow to mint. Return True if another owner should be tried."""
+        """Record that `node` is slow to answer the put. Return whether to try another owner."""
         if node not in self.in_progress:
             return False
         self._late |= {node}

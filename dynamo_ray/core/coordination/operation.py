@@ -37,7 +37,7 @@ class NodeCall(NamedTuple):
 
 
 class Operation(KeyGroup):
-    """A put or get in flight, for those keys of a client request that share a route."""
+    """A put or get in flight, for those keys of a client request that have the same owners."""
 
     __slots__ = (
         "begun_ms",
@@ -149,7 +149,7 @@ def calls_of(
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
-    """Return the messages' recipients, plus the owners that any of them stand in for."""
+    """Return the messages' recipients, plus the owners named in their handoff hints."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

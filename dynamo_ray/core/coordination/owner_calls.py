@@ -285,7 +285,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     @abstractmethod
     def _resume(self, group: G, sent: S) -> None:
-        """Resend a call that a node refused for its epoch, now that views have been exchanged."""
+        """Resend a call that a node refused for a ring mismatch, after exchanging rings."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:

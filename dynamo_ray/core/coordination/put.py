@@ -1,9 +1,10 @@
-"""The state machine of a put: mint at one owner, copy to the others, answer after W copies.
+"""The state machine of a put: one owner mints (assigns) the version, and the others get copies.
 
-A node counts towards W once it has persisted the delta. The copy for an unresponsive or overloaded
-owner goes to a stand-in, which counts towards W unless the put is strict (Dynamo §4.5, §4.6). If
-there is no stand-in, the put keeps trying the owner until the deadline. An owner that is already
-suspected gets a strict put only if the other owners do not suffice.
+A node counts towards W once it has persisted the version. The copy for an unresponsive or
+overloaded owner goes to a stand-in (fallback replica), which counts towards W unless the put is
+strict (Dynamo §4.5, §4.6). If there is no stand-in, the put keeps trying the owner until the
+deadline. An owner that is already suspected gets a strict put only if the other owners do not
+suffice.
 
 A put is reported as failed only if no node can have applied it. Otherwise it is reported as
 successful or as "outcome unknown" (rule known-outcomes).
@@ -51,7 +52,7 @@ class Phase(Enum):
 
 
 class Put:
-    """The state machine for a batch of puts that share a route.
+    """The state machine for a batch of puts whose keys have the same preference list.
 
     `maybe_applied` means that an earlier attempt may already have applied them.
     """
@@ -120,9 +121,10 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel the mint request for `node` after a ring change gave the keys different owners.
+        """Cancel the initial write to `node`, as a ring change gave the keys different owners.
 
-        Returns True if no other node is minting these puts, so that they can be regrouped by owner.
+        Returns True if no other node is applying these puts, so that they can be regrouped by
+        owner.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -187,7 +189,7 @@ class Put:
         return effects + self._check_quorum()
 
     def on_deferred(self, node: bytes) -> list[OperationEffect]:
-        """Handle a node that cannot store the put now: use a stand-in, or else resend later."""
+        """Handle a node that cannot store the put now: use a fallback replica, or resend later."""
         effects = self._replace(node) if self._phase is Phase.REPLICATING else None
         if effects is None:
             return []
@@ -200,7 +202,7 @@ class Put:
         return bool(self._deferred or self._skipped) and not self.answered
 
     def retry_deferred(self) -> list[OperationEffect]:
-        """Send the put again to the nodes that could not take it, and to skipped owners."""
+        """Resend the put to nodes that were busy, and to owners that were skipped as suspected."""
         if self._retry_ticks:  # the other owners have had a whole tick
             self._deferred.update(self._skipped)
             self._skipped = ()
@@ -226,7 +228,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the nodes that could acknowledge the put, with no more stand-ins than W needs."""
+        """Count the healthy owners, plus as many fallback replicas as the write quorum needs."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
@@ -291,7 +293,7 @@ class Put:
         return effects
 
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
-        """Send the put to a stand-in, because `node` has not stored it.
+        """Send the put to a fallback replica, because `node` has not stored it.
 
         Returns the effects, or None if no request to `node` was outstanding.
         """
@@ -314,7 +316,7 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Reuse stand-ins whose owners have answered, for the owners that still lack a copy."""
+        """Reassign fallback replicas whose owners have acked to owners that still lack a copy."""
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []
         idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)

@@ -1,4 +1,4 @@
-"""A coordinator's attempt to read exact keys from their owners, without a proposer."""
+"""A coordinator's attempt to read linearizable keys from a majority, without a Paxos round."""
 
 from __future__ import annotations
 

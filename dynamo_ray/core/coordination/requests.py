@@ -1,4 +1,4 @@
-"""Validates a client's put or get request, splits it by route, and builds the reply."""
+"""Validates a client's put or get request, groups its keys by owners, and builds the reply."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class RoutingContext:
 
 
 class Group(NamedTuple):
-    """The keys of a request that share a route, and the Put or Get that handles them.
+    """The keys of a request that have the same owners, and the Put or Get that handles them.
 
     `rows` are the indexes of the keys in the request, and `weight` is their estimated work.
     """
@@ -88,7 +88,7 @@ class PutRequest(RowResults):
     ) -> list[Group]:
         """Regroup a batch of puts by the keys' current owners, after a ring change.
 
-        `slow` holds the nodes that have been slow to mint, which the new groups try last.
+        `slow` holds the nodes that have been slow to write, which the new groups try last.
         """
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.maybe_applied)
@@ -96,7 +96,7 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Retry the puts of `group` that the minting node refused, preferably at another node.
+        """Retry the puts of `group` that the first node refused, preferably at another node.
 
         `outcome` has that node's result for each put, and `slow` holds nodes to try last. Returns
         the new groups. Nothing is retried if the node refused none of the puts or all of them.

@@ -1,8 +1,9 @@
 """Routes: the nodes that should get a partition's requests now (Dynamo §4.3, §4.6).
 
 A route is an immutable snapshot of one member's view. Its `owners` are the first N nodes of the
-preference list, reachable or not. Its `spares` are the remaining nodes, from which stand-ins are
-chosen. `suspected` are the nodes that the member believes to be unreachable.
+preference list, reachable or not. Its `spares` are the remaining nodes, from which stand-ins
+(fallback replicas) are chosen. `suspected` are the nodes that the member believes to be
+unreachable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dynamo_ray.core.values import value
 
 @value
 class Route:
-    """A partition's owners and possible stand-ins (`spares`), each in order of preference."""
+    """A partition's preference list: its owners, then its fallback replicas (`spares`)."""
 
     owners: tuple[NodeId, ...]
     spares: Iterable[NodeId]
@@ -49,9 +50,9 @@ def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Rout
 def minters(
     route: Route, strict: bool = False, slow: frozenset[NodeId] = frozenset()
 ) -> Iterator[NodeId]:
-    """Yield the nodes that may mint a put, in the order in which to try them.
+    """Yield the nodes that may assign a put's version, in the order in which to try them.
 
-    A `strict` put uses no stand-ins. Owners in `slow` come after the other healthy owners.
+    A `strict` put uses no fallback replicas. Owners in `slow` come after the other healthy owners.
     """
     healthy = route.healthy_owners
     yield from sorted(healthy, key=slow.__contains__) if slow else healthy
@@ -72,7 +73,7 @@ class StandIns:
         self._used |= {node}
 
     def next_for(self, owner: NodeId) -> NodeId | None:
-        """Pick an unused stand-in for `owner`, or return None if there is none.
+        """Pick an unused fallback replica for `owner`, or return None if there is none.
 
         Nodes in a zone or on a machine that holds no other copy of the key are preferred.
         """
@@ -99,7 +100,7 @@ class StandIns:
 
 
 def stand_ins_of(route: Route) -> dict[NodeId, NodeId]:
-    """Return {stand-in: suspected owner}, as a put chooses them if a healthy owner mints it."""
+    """Return {fallback replica: suspected owner that it covers}, as a put would choose them."""
     if route.suspected.isdisjoint(route.owners):
         return {}
     stand_ins = StandIns(route)

@@ -2,7 +2,7 @@
 
 A read misses a write if its first R replies all come from owners that do not have the write yet.
 From measured writes and reads, `misses` predicts for each W and R how long an acknowledged write
-can still be missed. The prediction ignores stand-ins and unresponsive nodes.
+can still be missed. The prediction ignores fallback replicas and unresponsive nodes.
 
 The paper uses one-way network delays, which can be measured only with synchronised system clocks.
 This module instead measures how long a write takes to become visible to reads at each node.
@@ -27,7 +27,7 @@ QUANTILES = 200
 class Probe:
     """The measured latencies of one write and a concurrent read, in ms.
 
-    `minted` is the latency of the mint, `merges` that of the merge at each other owner, and
+    `minted` is the latency at the first owner, `merges` that of the copy to each other owner, and
     `fetches` that of the read at each owner.
     """
 
@@ -144,7 +144,7 @@ class Probes:
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
         """Record one staleness measurement: a write to each owner, and a read from each owner.
 
-        `copies` holds the timings of the writes, starting with the minting node's.
+        `copies` holds the timings of the writes, starting with the first owner's.
         """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}

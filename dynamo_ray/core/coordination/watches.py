@@ -1,4 +1,4 @@
-"""A coordinator's watches of exact keys, which it keeps at the keys' owners on behalf of clients.
+"""Watches linearizable keys for changes on behalf of clients, by subscribing at the owners.
 
 A client's watch lasts while a majority of the owners still has it. Every committed change reaches a
 majority too, so at least one of those owners reports it. A single owner that is down, stale or
@@ -73,7 +73,7 @@ class CoordinatorWatches:
         return self._effects(now)
 
     def on_stop(self, now: float) -> list[WatchEffect]:
-        """Send all clients to other coordinators."""
+        """Drop all subscriptions at shutdown, so that clients move to other coordinators."""
         self._clients.drop_all()
         return [*self._clients.take_replies(now)]
 

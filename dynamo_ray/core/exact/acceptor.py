@@ -1,7 +1,7 @@
 """An owner's votes on exact keys (the acceptor of CASPaxos).
 
-The acceptor refuses to vote if it may have lost earlier votes of its slot, or if it disagrees with
-the proposer about the partition's acceptor ids.
+The acceptor refuses to vote if it may have lost earlier votes on the partition, or if it disagrees
+with the proposer about the partition's acceptor ids.
 
 To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
 promise, and keeps the promises themselves in memory. After a restart it treats that limit as
@@ -57,7 +57,7 @@ BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, fol
 
 
 class Estimate(NamedTuple):
-    """An entry of `Acceptor.ttl_started_at` that was computed from system clocks, not observed."""
+    """The start time of a value's TTL, estimated from wall clocks instead of being observed."""
 
     since: bytes
     seen_ms: int
@@ -123,7 +123,7 @@ class Acceptor:
         return [self.registers.put(kept)] if kept else []
 
     def drop_spare(self, partition: int) -> list[Row]:
-        """Delete the registers of a partition in `spare`, whose owner has been seen to vote."""
+        """Delete the registers kept after a transfer, now that the partition's new owner votes."""
         return self._drop(partition) if partition in self.spare else []
 
     def _drop(self, partition: int) -> list[Row]:
@@ -133,7 +133,7 @@ class Acceptor:
         return [*((partition, key, None) for key in keys), revoked]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (slot, generation)) for each slot that this node owns."""
+        """Yield (partition, (slot, generation)) for each replica (slot) that this node owns."""
         for slot in placement.ring.slots_of(self._me):
             published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
@@ -142,11 +142,11 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def begin_founding(self) -> None:
-        """Note that this node is new, so its slots have no earlier votes to recover."""
+        """Note that this node is new, so its partitions have no earlier votes to recover."""
         self.founding = dict(self._slots)
 
     def record_founding(self) -> list[PersistVotes]:
-        """Start voting in the slots of a new node. Return the log records that store this fact."""
+        """Start voting in a new node's partitions. Return the log records that store this fact."""
         rows = [
             self.store(partition, self.effective_meta(partition))
             for partition, owned in self.founding.items()
@@ -157,7 +157,8 @@ class Acceptor:
     def effective_meta(self, partition: int) -> PartitionMeta:
         """Return the partition's metadata as it will be once the node has logged that it may vote.
 
-        A new node, or the target of a transfer, has all of its slot's votes before it can log that.
+        A new node, or the target of a transfer, has all of its replica's votes before it can log
+        that.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -335,7 +336,7 @@ class Acceptor:
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """True if the value's age rests on system clocks, and so cannot expire it by itself."""
+        """True if the value's age is a wall-clock estimate, which alone must not expire it."""
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Recovers a slot's votes on exact keys after its node or disk was lost.
+"""Recovers an acceptor's Paxos state (its votes on exact keys) after its node or disk was lost.
 
 The recovering acceptor takes a new acceptor id, and copies all registers from enough other owners
 to overlap with every majority. Those owners first store the new acceptor id, so that delayed votes
@@ -69,7 +69,7 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Add the pages in `spares`, except those from before a removal of tombstones."""
+        """Merge the registers that former owners kept, unless they predate a tombstone removal."""
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):
             is_behind = any(watermark != other == watermark.merged(other) for other in watermarks)
@@ -119,7 +119,7 @@ class VoteRecovery:
 
     @property
     def needed(self) -> int:
-        """How many other owners to copy lost votes from, so that they overlap every majority."""
+        """The number of other owners to copy lost votes from, to overlap every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:

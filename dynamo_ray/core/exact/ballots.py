@@ -44,7 +44,7 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes) -> bytes:
-    """Return a partition's `ids` with a new id for its `index`-th slot."""
+    """Return a partition's acceptor `ids`, with a new and greater id for the `index`-th one."""
     (number,) = NUMBER.unpack_from(acceptor_id_of(ids, index))
     start = ACCEPTOR_ID_BYTES * index
     return ids[:start] + NUMBER.pack(number + 1) + suffix + ids[start + ACCEPTOR_ID_BYTES :]

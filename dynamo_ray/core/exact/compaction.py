@@ -38,7 +38,7 @@ class Step(Enum):
 
 
 class Compaction:
-    """A compaction of a partition, run by one of its owners together with `nodes`."""
+    """One run of removing a partition's tombstones, led by one owner among the owners `nodes`."""
 
     def __init__(
         self,

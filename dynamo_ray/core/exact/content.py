@@ -85,7 +85,7 @@ class Content(NamedTuple):
 
     @property
     def has_history(self) -> bool:
-        """False if the version comes from the GC watermark, because the key has no register."""
+        """True if the key has a value or recent writes; False if it is new or was collected."""
         return self.value is not None or bool(self.done)
 
     def is_expired(self, age_ms: int) -> bool:
@@ -140,17 +140,17 @@ def lifetime_of(content: bytes) -> tuple[int, bytes]:
 
 
 def has_no_margin(content: bytes) -> bool:
-    """Return whether an encoded content has a value whose TTL has no drift margin."""
+    """Return whether an encoded value expires on time, without a margin for clock drift."""
     return bool(content) and content[0] > HAS_VALUE
 
 
 def is_over(ttl_ms: int, has_no_margin: bool, age_ms: int) -> bool:
-    """Return whether a lifetime has ended, once an owner has timed it for `age_ms`."""
+    """Return whether a value's TTL has run out at the age `age_ms`."""
     return ttl_ms > 0 and age_ms >= lifetime_end_ms(ttl_ms, has_no_margin)
 
 
 def lifetime_end_ms(ttl_ms: int, has_no_margin: bool) -> int:
-    """Return the lowest age at which a lifetime has ended."""
+    """Return the age in ms at which a value expires: its TTL, plus any margin for clock drift."""
     return (ttl_ms if has_no_margin else int(ttl_ms * MAX_DRIFT)) + 1
 
 

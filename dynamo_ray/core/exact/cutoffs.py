@@ -1,7 +1,8 @@
 """Begins and answers compactions, which remove tombstones while an owner is down (compaction.py).
 
-A cutoff is stored in a form that earlier releases ignore. So a node takes part only once all nodes
-support it, and its data directory is marked with the feature level.
+A cutoff (the ballot that replaces the tombstones) is stored in a form that earlier releases ignore.
+So a node takes part only once all nodes support it, and its data directory is marked with the
+feature level.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class DueIndex:
             del self._bucket_of[partition]
 
     def pop_due(self, now_ms: int, most: int) -> list[KeyRef]:
-        """Remove and return up to `most` keys whose bucket has come up, earliest bucket first."""
+        """Remove and return up to `most` keys whose time bucket is due, earliest bucket first."""
         due: list[KeyRef] = []
         while self._buckets and self._first * BUCKET_MS <= now_ms and len(due) < most:
             keys = self._buckets.get(self._first)

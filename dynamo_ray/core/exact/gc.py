@@ -169,7 +169,7 @@ class GarbageCollector:
         return self._compactor.begin(partition, self._unreachable)
 
     def _is_recovered(self, partition: int) -> bool:
-        """True if tombstones were removed without an owner, and all owners are reachable again."""
+        """True if tombstones were removed while an owner was down, and all owners are back."""
         has_all = self._unreachable.isdisjoint(self._ring.owners(partition))
         return has_all and partition in self._acceptor.cutoffs
 
@@ -186,7 +186,7 @@ class GarbageCollector:
         return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
 
     def _walk(self) -> list[KeyRef]:
-        """Return some more keys of the partitions that are not indexed yet."""
+        """Return the next batch of stored keys that are not yet scheduled for collection."""
         places: list[KeyRef] = []
         while len(places) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
             if not self._walking[1]:
@@ -231,7 +231,7 @@ class GarbageCollector:
         """Return what kind of garbage a register will become, or None, and two delays in ms.
 
         The first is the time until it is garbage, which may be negative. The second is how much
-        longer this node leaves it to others.
+        longer this node waits, so that another owner can remove it first.
         """
         acceptor = self._acceptor
         register = acceptor.registers.maps[partition].get(key) if key != META_KEY else None

@@ -78,10 +78,10 @@ class PartitionMeta(NamedTuple):
         )
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return this metadata with the node's right to vote extended to `generation` of `slot`.
+        """Return this metadata with the right to vote carried over to a new ownership `generation`.
 
-        If the node lacks any of the slot's earlier votes, the metadata is returned unchanged.
-        `index` is the slot's position among the partition's N slots.
+        If the node lacks any earlier votes of `slot` (its replica of the partition), the metadata
+        is returned unchanged. `index` is the slot's position among the partition's N slots.
         """
         # The node has them if it had them in the previous generation, or received them in a
         # transfer.
@@ -95,7 +95,7 @@ class PartitionMeta(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return this metadata, with the right to vote revoked if the slot has a new owner.
+        """Return this metadata, without the right to vote if the slot (replica) has moved away.
 
         `me` is this node's id, and `slots` holds each slot's current owner and generation.
         """

@@ -95,7 +95,7 @@ class ExactOwner:
 
     @property
     def tracked_keys(self) -> int:
-        """The number of keys that wait for their removal."""
+        """The number of keys that are scheduled for garbage collection."""
         return self._gc.tracked_keys
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:

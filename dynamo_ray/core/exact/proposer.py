@@ -210,7 +210,7 @@ class Proposer:
         return out + self.on_wake(now_ms)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
-        """Use owners again as soon as they are back, rather than from the next tick."""
+        """Treat reconnected owners as reachable at once, instead of from the next tick."""
         self._unreachable &= unreachable
 
     def on_wake(self, now_ms: int) -> list[Effect]:

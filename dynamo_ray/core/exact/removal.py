@@ -72,7 +72,7 @@ class PaxosBatch:
         return is_open and len(self.items) > 1
 
     def granted(self, me: bytes, needed: int) -> list[int]:
-        """Return the rows that at least `needed` owners have granted, among them the node `me`."""
+        """Return the indexes of the keys for which `needed` owners, including `me`, voted yes."""
         # This node's vote is needed, because it may be the only one that has timed the lifetime,
         # and because the key comes up again until its own register changes.
         if me not in self.replies or len(self.replies) < needed:
@@ -101,7 +101,7 @@ class Remover:
         """A tombstone may be removed if the key's last write was before this wall time."""
 
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
-        """Return, for each partition and kind whose rounds have ended, whether all have failed."""
+        """Return and clear {(partition, kind of garbage): whether all finished removals failed}."""
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes
 
@@ -118,7 +118,7 @@ class Remover:
         nodes: list[bytes],
         keys: list[bytes],
     ) -> list[Effect]:
-        """Begin to give all `nodes` the same ballot for each key, or ballots from `cutoff` on."""
+        """Start Paxos rounds to make `nodes` agree on `keys`, before tombstones are compacted."""
         self._cutoffs[partition] = cutoff
         items: list[Item] = []
         for key in keys:
@@ -230,14 +230,14 @@ class Remover:
         return out
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
-        """Repeat a step in two halves, because an owner's values did not fit in its reply."""
+        """Repeat a Paxos phase in two halves, as an owner's values did not fit in its reply."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]
         return [effect for half in halves for effect in self._prepare(batch, half)]
 
     def _decide(self, batch: PaxosBatch) -> list[Effect]:
-        """Take the next step, unless an outstanding reply may still let more keys succeed."""
+        """Start the batch's next Paxos phase, unless a pending reply may let more keys succeed."""
         assert not batch.is_decided
         is_repair = batch.kind is Garbage.DISPUTED
         needed = len(batch.nodes) if is_repair else batch.kind.owners_needed(self._ring.copies)

@@ -1,4 +1,4 @@
-"""Keeps the registers that a transfer leaves behind at N = 1, until the slot's owner votes.
+"""With one replica (N = 1), keeps a transferred partition's registers until its new owner votes.
 
 With more copies, a recovering acceptor recovers its votes from the other owners. With one copy
 there are none. If the source or the target is lost as a transfer completes, the other one has the

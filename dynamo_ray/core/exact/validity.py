@@ -28,7 +28,7 @@ _BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the
 
 
 def is_valid_request(request: AcceptorRequest) -> bool:
-    """Return whether what an owner is asked to store is intact."""
+    """Return whether the contents, ballots and watermarks in a Paxos request are well-formed."""
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
         return has_contents and all(map(_is_valid_ballot, request.following, request.acceptor_ids))
@@ -38,7 +38,7 @@ def is_valid_request(request: AcceptorRequest) -> bool:
 
 
 def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
-    """Return whether an owner's reply is intact. What the node stores next depends on it."""
+    """Return whether an acceptor's reply is well-formed, so that no corrupt data is stored."""
     if isinstance(reply, Voted):
         return isinstance(request, Vote) and _is_valid_voted(reply, request.acceptor_ids)
     if isinstance(reply, Ballots):

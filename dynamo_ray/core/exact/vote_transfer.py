@@ -1,4 +1,4 @@
-"""Sends a slot's votes on exact keys to the target of a transfer, so that no vote is lost.
+"""Sends an acceptor's Paxos state to the node that takes over its replica, so no vote is lost.
 
 The source sends all registers in pages, and resends those that change. It then stops voting, and
 sends the remaining changes and the partition's metadata. It votes again only if the transfer fails.
@@ -85,8 +85,7 @@ def on_transfer_registers(
 ) -> list[Effect]:
     """Store a page of registers at the target of a transfer, and reply to `to` after the fsync.
 
-    `generation` is the slot's generation after the transfer, and `copies` is the replication factor
-    N.
+    `slot` is the replica that moves, `generation` its new ownership counter, and `copies` is N.
     """
     partition, stored = page.partition, acceptor.registers.maps[page.partition]
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))

@@ -49,7 +49,7 @@ class Persist:
     """Effect: append the states of these keys to the log, then call `on_persisted(position)`.
 
     `position` is the sequence number of this append. A state of None removes the key from this
-    node. `hints` names, for each key, the owners for which this node keeps it as a stand-in.
+    node. `hints` names, for each key, the owners for which this node keeps it for hinted handoff.
     """
 
     position: int
@@ -66,7 +66,7 @@ class Renew:
 
 @value
 class Wake:
-    """Effect: call `on_wake` after this time."""
+    """Effect: call `on_wake` after `after_ms` milliseconds."""
 
     after_ms: int
 
@@ -87,10 +87,10 @@ class PersistVotes:
 
 @value
 class Publish:
-    """Effect: save the new owners of `slots` to disk, then announce them to the other members.
+    """Effect: save the new owners of `slots` (partition replicas) to disk, then announce them.
 
     `doubted` lists the partitions that this node took over without their data. They must be saved
-    as doubted first, or the node would consider them complete after a restart.
+    as incomplete first, or the node would consider them complete after a restart.
     """
 
     slots: Mapping[int, Slot]
@@ -99,10 +99,10 @@ class Publish:
 
 @value
 class Grant:
-    """Effect: record on disk that this node must keep the data that it received in a slot transfer.
+    """Effect: record on disk that this node must keep a partition replica that it has received.
 
-    The record protects the data from cleanup until the node becomes the slot's owner. When it is
-    written, the server calls `on_granted`.
+    The record protects the data from cleanup until the node becomes its owner. When it is written,
+    the server calls `on_granted`.
     """
 
     # The server first waits until the slot's data is in the log. It does not write the record if a
@@ -116,7 +116,7 @@ class Grant:
 
 @value
 class ExchangeViews:
-    """Effect: exchange views with `node`, because it disagrees about a partition's owners."""
+    """Effect: exchange membership views with `node`, which disagrees on a partition's owners."""
 
     node: bytes
 

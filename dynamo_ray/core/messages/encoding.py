@@ -144,7 +144,7 @@ def to_fields(message: Any) -> tuple[Any, ...]:
 
 
 def too_old_for(kinds: Sequence[int]) -> Refused:
-    """Return the refusal for operations on exact keys that a member's release does not know."""
+    """Return the error for linearizable operations that a member's release does not support."""
     return NEEDS_UPGRADE if level_of(kinds) else TOO_OLD
 
 

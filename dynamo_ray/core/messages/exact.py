@@ -28,7 +28,7 @@ IF_INTEGER = -2
 
 
 def if_absent_since(version: int) -> int:
-    """Return the condition that a key has had no value since INSPECT found none at `version`."""
+    """Return the write condition that a key has stayed absent since it was read at `version`."""
     return -3 - version
 
 
@@ -119,7 +119,7 @@ LATER_KINDS = {kind: one.level for kind, one in OPERATIONS.items() if one.level 
 
 
 def level_of(kinds: Iterable[int]) -> int:
-    """Return the feature level that these kinds need, or 0 if none of them is in LATER_KINDS."""
+    """Return the feature level that nodes need for these operations, or 0 if none is checked."""
     return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 

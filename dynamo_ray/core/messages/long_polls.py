@@ -36,7 +36,7 @@ Queue = OrderedDict[Watch, None]
 
 
 class Subscription(Generic[P]):
-    """The subscriber's end, which turns changes of its watches into polls."""
+    """The subscriber's side of long polling: turns added and removed key watches into polls."""
 
     def __init__(self, subscriber: bytes, poll: type[P]) -> None:
         self._subscriber, self._poll = subscriber, poll
@@ -81,7 +81,7 @@ class Subscription(Generic[P]):
         return number in self._open
 
     def on_notices(self, number: int, notices: Notices) -> list[Watch]:
-        """Return the watches that the reply to an open poll ends."""
+        """Handle the reply to poll `number`. Return the watches whose keys may have changed."""
         self._open.remove(number)
         ended = []
         for watch in zip(notices.keys, notices.versions, strict=True):
@@ -113,7 +113,7 @@ class _Subscriber:
 
 
 class Subscribers:
-    """A member's end of all subscriptions, which holds their polls and queues their notifications.
+    """The server's side of long polling: holds subscribers' polls and queues their notifications.
 
     `begin` is called when a watch gets its first subscriber, and `end` when it loses the last one.
     """

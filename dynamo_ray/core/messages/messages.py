@@ -52,8 +52,8 @@ class Mint:
     """A request that a node create a new version of each key. A value of None is a delete.
 
     `contexts` holds the causal context of each put, or None to overwrite the key. If the node is a
-    stand-in, `hint_for` names the owner that it replaces. `again` is True if another node may
-    already have minted these puts.
+    fallback replica, `hint_for` names the owner that it replaces. `again` is True if another node
+    may already have applied these puts.
     """
 
     KIND: ClassVar[int] = 10
@@ -104,7 +104,7 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 
 @value
 class Minted:
-    """A node's reply to a mint: for each key, the delta (`states`) and the new causal context.
+    """A node's reply to a write: each key's new version (`states`) and new causal context.
 
     Both are None for a key that the node refused, and `codes` gives the reason.
     """
@@ -130,8 +130,8 @@ class Merged:
 class Fetched:
     """A node's reply to a read: the state of each key, or None if the node lacks the key.
 
-    `complete` is False if the node is a stand-in or may have lost writes. The reply then does not
-    count towards the read quorum.
+    `complete` is False if the node is a fallback replica or may have lost writes. The reply then
+    does not count towards the read quorum.
     """
 
     KIND: ClassVar[int] = 22

@@ -13,7 +13,8 @@ class RequestOptions(NamedTuple):
     """The options of a client's read or write.
 
     `quorum` is the number of nodes that must reply, or 0 for the cluster's default. If `strict` is
-    set, stand-ins do not count. `again` is set when retrying puts that may have been applied.
+    set, fallback replicas do not count. `again` is set when retrying puts that may have been
+    applied.
     """
 
     quorum: int

@@ -125,7 +125,7 @@ class Forgotten:
 
 @value
 class ListBallots:
-    """A request that an owner promise `cutoff` for all keys of a partition, and list its ballots.
+    """A request that an owner promise ballot `cutoff` for a whole partition, and list its ballots.
 
     The page starts after the key `after`. See core/exact/compaction.py.
     """
@@ -150,7 +150,7 @@ class Ballots:
 
 @value
 class SetCutoff:
-    """A request that an owner store a compaction's cutoff, and raise its GC watermark."""
+    """A request that an owner treat keys without a register as deleted at ballot `cutoff`."""
 
     KIND: ClassVar[int] = 92
     partition: int

@@ -1,4 +1,4 @@
-"""The owners' replies to a quorum read of exact keys, which needs no proposer.
+"""The owners' replies to a quorum read of linearizable keys, which needs no Paxos round.
 
 If a majority gives the same reply, its value is committed, and no later one was committed before
 the read began. Any other outcome is left to a proposer. The layout, with big-endian integers:
@@ -26,7 +26,7 @@ class AgreedValue(NamedTuple):
 
 
 def encode_read_reply(stamp: bytes, value: bytes | None, version: int, ttl_ms: int) -> bytes | None:
-    """Return an owner's reply to a read of an exact key, or None if the value is too large."""
+    """Encode an owner's reply to a linearizable read. Return None if the value is too large."""
     if value is None:
         return HEAD.pack(False, 0, 0, len(stamp)) + stamp
     if len(value) > MAX_VALUE_BYTES:
@@ -41,13 +41,13 @@ def has_value(read_reply: bytes | None) -> bool:
 def most_common(
     read_replies: Sequence[bytes | None], ages_ms: Sequence[int]
 ) -> tuple[bytes, list[int]]:
-    """Return the reply that most owners gave, and the ages that those owners reported."""
+    """Return the reply that most owners gave, and the value's age in ms at each of them."""
     best = max(filter(None, read_replies), key=read_replies.count, default=b"")
     return best, [age_ms for one, age_ms in zip(read_replies, ages_ms, strict=True) if one == best]
 
 
 def agreed_value(read_reply: bytes, age_ms: int) -> AgreedValue | None:
-    """Decode a majority's reply. Return None if it has expired, which only a vote can decide."""
+    """Decode a majority's reply. Return None if the TTL is over, as expiry needs a Paxos round."""
     is_present, version, ttl_ms, length = HEAD.unpack_from(read_reply)
     if 0 < ttl_ms <= age_ms:
         return None

@@ -89,7 +89,7 @@ class Enumerate:
 
 @value
 class Offer:
-    """A request with which a source starts a transfer: it asks the target to accept the slot."""
+    """A request that starts a transfer: it asks a node to take over a replica of a partition."""
 
     KIND: ClassVar[int] = 18
     partition: int
@@ -99,9 +99,9 @@ class Offer:
 
 @value
 class CommitTransfer:
-    """A source's request that the target of a transfer fsync the slot's data and keep it.
+    """A request that the target of a transfer fsync the received partition and keep it.
 
-    The target records this on disk and replies. Only then does the source hand over the slot.
+    The target records this on disk and replies. Only then does the source give up ownership.
     """
 
     KIND: ClassVar[int] = 19

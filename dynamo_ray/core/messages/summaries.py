@@ -1,4 +1,4 @@
-"""The encoding of an exact key's summary, which nodes send in place of its value in listings.
+"""The encoding of a linearizable key's summary, which replaces its value in listings.
 
 A summary consists of the version number (u64, 0 if the key is absent), the size of the value (u32)
 and the accepted ballot.
@@ -24,6 +24,6 @@ class KeySummary(NamedTuple):
 
 
 def summary_from(data: bytes) -> KeySummary:
-    """Decode an exact key's summary from bytes. Raises struct.error if they are truncated."""
+    """Decode a key's ballot, version and size. Raises struct.error if `data` is truncated."""
     version, size = HEAD.unpack_from(data)
     return KeySummary(data[HEAD.size :], version, size)

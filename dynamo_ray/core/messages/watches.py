@@ -1,4 +1,4 @@
-"""Messages with which waits for exact keys learn of changes (see long_polls.py).
+"""Messages that tell waiting clients of changes to linearizable keys (see long_polls.py).
 
 A *watch* is a key and a version number, or 0 for an absent key. It ends with one *notification*,
 which says that the key may no longer have that version. A notification is only a reason to read the
@@ -19,7 +19,7 @@ MAX_WATCHES = 1000  # in each list of a message
 
 @value
 class Poll:
-    """A coordinator's long poll at a node: it changes its watches, and waits for notifications."""
+    """A coordinator's long poll at a node: updates its watched keys, and waits for a change."""
 
     KIND: ClassVar[int] = 80
     subscriber: bytes

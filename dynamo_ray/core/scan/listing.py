@@ -1,4 +1,4 @@
-"""Lists the exact keys of a partition, without values, by merging pages from its owners.
+"""Lists a partition's exact (linearizable) keys, without values, by merging its owners' pages.
 
 A write is acknowledged only after a majority of owners has accepted it, so reading from any
 majority finds every acknowledged key. An owner that may have lost data does not count towards that
@@ -31,7 +31,7 @@ class Unsupported:
 
 @value
 class Listed:
-    """Effect: pass the next page of a partition's exact keys, in sorted order, to the caller.
+    """Effect: pass the next page of a partition's linearizable keys, sorted, to the caller.
 
     `incomplete` lists the owners that were left out, because they failed or may have lost data.
     """
@@ -43,7 +43,7 @@ class Listed:
 
 @value
 class TooFewOwners:
-    """Effect: listing a partition's exact keys failed, because no majority of owners was read.
+    """Effect: listing a partition's linearizable keys failed, as no majority of owners was read.
 
     `incomplete` lists the owners that failed or may have lost data. `is_lost` is True if a majority
     may have lost data, in which case the partition cannot recover without an operator.
@@ -58,7 +58,7 @@ Answer = Page | EpochMismatch | Unsupported | None
 
 
 class ExactListing:
-    """The state machine that lists the exact keys of one partition, page by page."""
+    """The state machine that lists the linearizable keys of one partition, page by page."""
 
     def __init__(self, owners: Sequence[bytes], epoch: bytes, may_wait: bool = True) -> None:
         self._owners, self._epoch, self._may_wait = owners, epoch, may_wait

@@ -1,4 +1,4 @@
-"""Reads a whole partition from its owners and stand-ins, page by page, and merges the states.
+"""Reads a whole partition from its owners and stand-ins (fallback replicas), and merges the states.
 
 A stand-in deletes a key once it has delivered it to the owner. To avoid missing a key that is
 delivered during the read, each range of keys is read from the stand-ins first, then the owners. If
@@ -47,7 +47,7 @@ class RequestPage:
 
 @value
 class FetchView:
-    """Effect: wait `after_s` seconds, fetch the view of these nodes, then call `on_ring`."""
+    """Effect: wait `after_s` seconds, fetch these nodes' membership view, then call `on_ring`."""
 
     nodes: Sequence[bytes]
     after_s: float

@@ -1,8 +1,8 @@
 """Lists one page of the keys with a prefix, by sending one request to every node.
 
 A key that exists throughout the listing appears exactly once, provided that a read quorum of its
-owners replies and their partition is not doubted. A key that is written or deleted meanwhile may or
-may not appear.
+owners replies and none of those may have lost data. A key that is written or deleted meanwhile may
+or may not appear.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class PrefixListing:
         return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Drop the outdated exact keys whose tombstones `node` has removed in a compaction."""
+        """Drop from `held` the deleted keys whose tombstones `node` has compacted away."""
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
         present = {key for key, summary in rows if summary_from(summary).ballot}
@@ -134,7 +134,7 @@ class PrefixListing:
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
-        """Count the owners that replied for each partition, ignoring those where it is doubted.
+        """Count the owners that replied for each partition, except those that may lack data.
 
         Returns (the lowest count, the number of partitions whose count is below the read quorum).
         """

@@ -1,4 +1,4 @@
-"""Decides when a client retries a read of a partition after nodes refused its epoch.
+"""Decides when a client retries a read after nodes refused its epoch (version of the ring).
 
 The client's view may be out of date, so it fetches the view of those nodes and retries at once. If
 they refuse the same epoch again, their own view is out of date. The client then retries at

@@ -62,7 +62,7 @@ def test_put_without_any_coordinator_is_unavailable() -> None:
     assert code_of(Attempts(PUT, []).start()) == Code.UNAVAILABLE
 
 
-def test_lost_put_ends_unknown_and_lost_get_unavailable() -> None:
+def test_lost_connections_make_a_put_outcome_unknown_and_a_get_unavailable() -> None:
     for message, code in ((PUT, Code.UNKNOWN), (GET, Code.UNAVAILABLE)):
         attempts = Attempts(message, ["c1"])
         attempts.start()
@@ -83,7 +83,7 @@ def test_put_is_retried_only_once_if_coordinators_are_overloaded() -> None:
         assert attempts.on_reply(BUSY) == [Answered(BUSY)]
 
 
-def test_maybe_applied_put_is_retried_at_overloaded_coordinators() -> None:
+def test_possibly_applied_put_is_retried_at_overloaded_coordinators() -> None:
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -99,14 +99,14 @@ def test_permanent_refusal_is_returned_without_retry() -> None:
     assert attempts.on_reply(refused) == [Answered(refused)]
 
 
-def test_put_ends_unknown_at_the_client_timeout() -> None:
+def test_put_has_unknown_outcome_at_the_client_timeout() -> None:
     attempts = Attempts(PUT, ["c1"])
     attempts.start()
     assert code_of(attempts.on_deadline()) == Code.UNKNOWN
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.TOO_MANY_SIBLINGS])
-def test_failure_at_second_coordinator_leaves_lost_put_unknown(code: Code) -> None:
+def test_unanswered_put_has_unknown_outcome_if_the_second_coordinator_fails_it(code: Code) -> None:
     """The first coordinator may have minted the put before it was lost (rule known-outcomes)."""
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
@@ -115,7 +115,7 @@ def test_failure_at_second_coordinator_leaves_lost_put_unknown(code: Code) -> No
     assert answered == Answered(PutDone([None], (Failure(0, Code.UNKNOWN, 2, 1),)))
 
 
-def test_refusal_by_second_coordinator_leaves_lost_put_unknown() -> None:
+def test_unanswered_put_has_unknown_outcome_if_the_second_coordinator_refuses_it() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_put_that_succeeds_after_its_retry_was_sent_is_marked_as_duplicated(end: str) -> None:
+def test_put_that_succeeds_after_failover_is_resent_so_that_its_id_is_recorded(end: str) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
     attempts, marked = Attempts(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
     attempts.start()
@@ -163,7 +163,7 @@ def test_put_that_succeeds_after_its_retry_was_sent_is_marked_as_duplicated(end:
     assert out == [Answered(marked if end == "marked" else DONE)]
 
 
-def test_resent_puts_are_marked_as_duplicated_despite_an_invalid_key() -> None:
+def test_ids_of_resent_puts_are_recorded_despite_an_invalid_key_in_the_batch() -> None:
     failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
     attempts, marked = Attempts(THREE, ["c1", "c2"]), PutDone([None, b"L+", b"M+"], failures)
     attempts.start()
@@ -184,7 +184,9 @@ def test_stored_put_is_not_reported_as_failed_because_its_repetition_was_refused
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_put_that_was_sent_once_or_stored_as_a_retry_is_answered_at_once(pool, request_) -> None:
+def test_successful_put_without_a_possible_unrecorded_duplicate_is_answered_at_once(
+    pool, request_
+) -> None:
     attempts = Attempts(PUT, pool)
     attempts.start()
     attempts.on_silence("c1")
@@ -331,7 +333,7 @@ def test_unavailable_put_is_not_retried_where_it_was_tried_before() -> None:
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_degraded_flag_of_key_comes_from_the_answer_with_its_value(
+def test_merged_get_reply_takes_each_keys_missed_quorum_flag_from_the_values_reply(
     strict: bool, again: bool
 ) -> None:
     """Older releases flag a whole answer as degraded, rather than single keys.
@@ -389,7 +391,9 @@ def test_unavailable_keys_end_overloaded_if_next_coordinator_is_busy() -> None:
 
 
 @pytest.mark.parametrize("code", [Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST, None])
-def test_retry_moves_on_if_second_coordinator_did_not_start_it(code: Code | None) -> None:
+def test_retry_goes_to_a_third_coordinator_if_the_second_did_not_start_it(
+    code: Code | None,
+) -> None:
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
     attempts.start()
     attempts.on_reply(POOR)
@@ -473,7 +477,7 @@ WRITTEN = ExactDone([Outcome.DONE], [5], [None], [0])
 NOT_MET = ExactDone([Outcome.REFUSED], [4], [b"there"], [0])
 
 
-def test_maybe_applied_exact_write_is_retried_with_again_flag() -> None:
+def test_possibly_applied_linearizable_write_is_resent_with_the_retry_flag() -> None:
     attempts = Attempts(EXACT, ["c1", "c2", "c3"])
     assert attempts.start() == [Attempt("c1", EXACT)]
     assert attempts.on_failure(maybe_applied=False) == [Attempt("c2", EXACT)]
@@ -490,7 +494,7 @@ def test_failed_condition_is_not_final_while_another_attempt_is_in_flight() -> N
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_exact_write_is_unknown_if_other_attempt_is_not_answered() -> None:
+def test_linearizable_write_is_unknown_if_other_attempt_is_not_answered() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")
@@ -512,7 +516,7 @@ def test_failed_condition_is_final_if_owners_stored_it_or_it_was_sent_once() -> 
         assert attempts.on_reply(NOT_MET, EXACT) == [Answered(NOT_MET)]
 
 
-def test_unavailable_exact_key_is_retried_at_another_coordinator() -> None:
+def test_unavailable_linearizable_key_is_retried_at_another_coordinator() -> None:
     two = ClientExact(
         *[column * 2 for column in (EXACT.keys, EXACT.kinds, EXACT.values)],
         [0, 0],
@@ -527,7 +531,7 @@ def test_unavailable_exact_key_is_retried_at_another_coordinator() -> None:
     assert attempts.on_reply(WRITTEN, EXACT) == [Answered(both)]
 
 
-def test_combined_exact_answers_have_the_later_clock() -> None:
+def test_merged_replies_for_linearizable_keys_keep_the_later_timestamp() -> None:
     """With the earlier clock, the client's next operation ids might be refused as too old."""
     away = ExactDone([0], [0], [None], [0], 7, (Failure(0, Code.UNAVAILABLE, 2, 1),))
     for clock, latest in ((5, 7), (9, 9)):
@@ -539,7 +543,7 @@ def test_combined_exact_answers_have_the_later_clock() -> None:
     assert merge_replies(away, replace(WRITTEN, clock=5)).clock == 7
 
 
-def test_coordinator_without_exact_keys_is_skipped() -> None:
+def test_coordinator_without_linearizable_keys_is_skipped() -> None:
     old = Refused(12, "no message is of kind 60")
     attempts = Attempts(EXACT, ["old", "new"])
     attempts.start()
@@ -552,7 +556,7 @@ def test_coordinator_without_exact_keys_is_skipped() -> None:
     assert out == [Answered(TOO_OLD)] and "no exact keys" in TOO_OLD.text
 
 
-def test_put_is_resent_without_again_flag_to_older_coordinators() -> None:
+def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_release() -> None:
     """An older coordinator refuses the flag, and the remaining ones may be just as old."""
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
     attempts.start()

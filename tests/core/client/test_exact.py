@@ -68,7 +68,7 @@ def test_resent_write_gets_its_first_result_although_later_writes_have_ended() -
     assert owner.content.value == b"3"
 
 
-def test_owner_forgets_ended_ids_and_refuses_their_late_duplicates() -> None:
+def test_replica_forgets_ids_of_finished_writes_and_refuses_their_late_duplicates() -> None:
     client, owner = ExactClient(ME), Owner()
     first = client.start([ADD], NOW)
     owner.run(first)
@@ -85,14 +85,14 @@ def test_client_with_a_wrong_clock_succeeds_at_its_second_attempt() -> None:
             assert [add(client, owner, wall_ms, is_corrected=own) for _ in "12"] == [None, b"1"]
 
 
-def test_server_corrects_its_time_only_for_the_writes_that_need_it() -> None:
+def test_server_adjusts_id_timestamps_only_for_writes_refused_for_clock_skew() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + HOUR)
     assert add(client, ahead, NOW) is None
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_refusal_of_an_uncorrected_id_does_not_set_the_corrected_time_back() -> None:
+def test_refused_id_with_local_timestamp_does_not_undo_the_clock_skew_correction() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
@@ -107,7 +107,7 @@ def test_ids_stay_unique_if_the_clock_is_set_back_to_the_same_time_twice() -> No
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_reply_from_before_the_clock_was_set_back_ends_no_later_write() -> None:
+def test_reply_from_before_the_clock_was_set_back_marks_no_later_write_finished() -> None:
     client = ExactClient(ME, keeps_own_time=True)
     earlier = client.start([ADD], NOW)
     client.on_time(NOW + 5000)
@@ -120,7 +120,7 @@ def test_reply_from_before_the_clock_was_set_back_ends_no_later_write() -> None:
 BROKEN_RULES = {
     "ids of an earlier client id end those of the current one": (
         (IdGenerator, "has_made", lambda *_: True),
-        test_reply_from_before_the_clock_was_set_back_ends_no_later_write,
+        test_reply_from_before_the_clock_was_set_back_marks_no_later_write_finished,
     ),
     "unknown outcomes are retried": (
         (exact, "may_retry", lambda code, is_write: True),
@@ -132,7 +132,7 @@ BROKEN_RULES = {
     ),
     "ids never end": (
         (ExactClient, "end", lambda *_: None),
-        test_owner_forgets_ended_ids_and_refuses_their_late_duplicates,
+        test_replica_forgets_ids_of_finished_writes_and_refuses_their_late_duplicates,
     ),
     "refused ids do not correct the clock": (
         (exact, "is_id_refused", lambda failure: False),
@@ -140,7 +140,7 @@ BROKEN_RULES = {
     ),
     "any refusal sets the corrected time back": (
         (ExactClient, "on_reply", lambda c, done, ms, _: c._corrected.learn(done.clock, ms, True)),
-        test_refusal_of_an_uncorrected_id_does_not_set_the_corrected_time_back,
+        test_refused_id_with_local_timestamp_does_not_undo_the_clock_skew_correction,
     ),
     "the client id stays when the clock is set back": (
         (exact, "IdGenerator", lambda _: IdGenerator(ME)),
@@ -150,7 +150,7 @@ BROKEN_RULES = {
 
 
 @pytest.mark.parametrize("name", BROKEN_RULES)
-def test_breaking_a_rule_of_the_client_fails_its_test(name, monkeypatch) -> None:
+def test_each_bug_injected_into_the_client_is_caught_by_a_test(name, monkeypatch) -> None:
     patch, test = BROKEN_RULES[name]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError):
@@ -172,7 +172,7 @@ def test_batches_are_limited_by_their_keys_and_their_bytes() -> None:
     assert [len(queue.take()) for _ in range(4)] == [MAX_KEYS, 2, 1, 0]
 
 
-def test_queue_waits_for_recent_requests_and_closes_at_its_limit() -> None:
+def test_batch_queue_delays_sending_after_recent_requests_and_stops_at_its_limit() -> None:
     queue, times = BatchQueue(BatchPolicy(10**6, 3, 2, 1.0), Limits()), []
     for now in (5.0, 5.5, 6.0):
         batch = queue.on_sent([b"k"], now)

@@ -37,7 +37,7 @@ def test_slow_clock_catches_up_and_keeps_that_offset() -> None:
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
-def test_clock_is_not_advanced_by_its_own_ids() -> None:
+def test_id_timestamps_do_not_advance_when_the_cluster_echoes_the_clients_own_time() -> None:
     clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)
@@ -45,7 +45,7 @@ def test_clock_is_not_advanced_by_its_own_ids() -> None:
     assert time_of(id_) == 50
 
 
-def test_settled_time_is_the_start_of_the_oldest_open_operation() -> None:
+def test_finished_before_timestamp_is_the_start_of_the_oldest_open_operation() -> None:
     clock = IdGenerator(ME)
     slow, quick, more = clock.begin(10, 1), clock.begin(20, 2), clock.begin(20, 1)
     clock.end(quick)

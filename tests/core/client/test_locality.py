@@ -52,7 +52,7 @@ def test_zone_of_a_client_follows_its_address_rather_than_ping_times():
 
 
 @pytest.mark.parametrize("zones", [1, 3, 10])
-def test_every_coordinator_is_tried_in_an_outage_and_the_first_choice_returns(zones):
+def test_client_tries_every_coordinator_in_an_outage_and_later_returns_to_the_first(zones):
     client, tried = client_of(coordinators(30, zones), "h0"), set()
     first = client.choose(0)
     for now in range(20):
@@ -74,7 +74,7 @@ def test_routing_by_key_depends_on_the_rate_of_operations_not_their_total():
     assert client.choose(2000 + KEEP_S).extra == []
 
 
-def test_slow_ping_is_forgotten():
+def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
     client = client_of(coordinators(3))
     client.on_round_trip("c0", 0.1, 0)
     client.on_round_trip("c0", 0.001, 1)
@@ -89,7 +89,9 @@ def test_locality_is_ignored_on_one_machine_or_with_an_earlier_release():
 
 
 @pytest.mark.parametrize(("nodes_each", "coordinators_each"), [(1, 1), (2, 2), (1, 3), (4, 2)])
-def test_table_divides_the_partitions_among_the_owners_coordinators(nodes_each, coordinators_each):
+def test_routing_table_spreads_partitions_over_coordinators_on_their_owners_machines(
+    nodes_each, coordinators_each
+):
     count = 4 * nodes_each
     ring = claim([Member(b"%08d" % i, f"n{i}", "", 1, f"m{i % 4}") for i in range(count)], 384)
     machines = {f"c{i}": f"m{i % 4}" for i in range(4 * coordinators_each)}
@@ -98,6 +100,6 @@ def test_table_divides_the_partitions_among_the_owners_coordinators(nodes_each, 
     assert max(Counter(table).values()) < 1.1 * 384 / len(machines)
 
 
-def test_partitions_without_a_coordinator_beside_an_owner_go_to_all():
+def test_partitions_without_a_colocated_coordinator_are_spread_over_all_coordinators():
     ring = claim([Member(b"%08d" % i, f"n{i}", "", 1, f"other{i}") for i in range(3)])
     assert set(routing_table(ring, coordinators(5))) == {f"c{i}" for i in range(5)}

@@ -59,7 +59,7 @@ def test_concurrency_limit_stops_growing_at_its_maximum() -> None:
     assert depth.size == MAX_LIMIT
 
 
-def test_single_group_may_exceed_the_concurrency_limit() -> None:
+def test_one_heavy_request_may_exceed_the_concurrency_limit_if_nothing_else_runs() -> None:
     depth = ConcurrencyLimit()
     assert depth.has_room
     depth.begin(10 * TARGET_QUEUED)

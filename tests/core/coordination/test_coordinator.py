@@ -141,7 +141,7 @@ def test_answered_put_does_not_count_toward_the_in_flight_limit() -> None:
     assert at.in_flight == 3
 
 
-def test_put_that_was_not_minted_ends_unknown_at_its_deadline() -> None:
+def test_put_that_no_node_answered_has_unknown_outcome_at_its_deadline() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]), timeout_s=0.5)
     assert at.on_tick(0.4, WALL) == []
@@ -167,7 +167,7 @@ def test_client_timeout_is_capped_at_the_configured_maximum() -> None:
     assert to_client(at.on_tick(3.0, WALL))
 
 
-def test_replication_continues_past_client_timeout_until_linger_ends() -> None:
+def test_replication_continues_for_a_grace_period_after_the_client_timeout() -> None:
     """A short client timeout does not shorten the time allowed for the remaining copies."""
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]), timeout_s=0.05)
@@ -180,7 +180,7 @@ def test_replication_continues_past_client_timeout_until_linger_ends() -> None:
     assert at.in_flight == 0
 
 
-def test_get_repairs_stale_owner_when_its_linger_time_ends() -> None:
+def test_get_repairs_a_stale_owner_once_it_stops_waiting_for_late_replies() -> None:
     at = coordinator()
     first, second, _ = ask(at, GET)
     reply(at, first, Fetched([None]))
@@ -189,7 +189,7 @@ def test_get_repairs_stale_owner_when_its_linger_time_ends() -> None:
     assert repair.node == first.node and at.in_flight == 0
 
 
-def test_coordinator_paused_past_the_linger_time_sends_nothing_more() -> None:
+def test_coordinator_paused_past_the_replication_grace_period_sends_nothing_more() -> None:
     """A very late copy could revive a key whose tombstone was reaped (rule joint-removal)."""
     at = coordinator(times=Times(linger_s=2.0))
     first, second, _ = ask(at, GET)
@@ -202,7 +202,7 @@ def test_coordinator_paused_past_the_linger_time_sends_nothing_more() -> None:
     assert reply(at, mint, MINTED, now=10_000.0) == []
 
 
-def test_copy_to_stand_in_times_out_before_the_operation_ends() -> None:
+def test_copy_to_fallback_replica_times_out_before_the_operation_ends() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -211,7 +211,7 @@ def test_copy_to_stand_in_times_out_before_the_operation_ends() -> None:
     assert 0 < stand_in.timeout_s <= 1.0 + 2 * 2.0 - 2.8
 
 
-def test_timed_out_put_stays_open_until_its_linger_time_ends() -> None:
+def test_timed_out_put_keeps_replicating_until_its_grace_period_ends() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, _ = reply(at, mint, MINTED)
@@ -234,7 +234,7 @@ def test_put_skips_owners_that_became_suspected_since_it_began() -> None:
         assert mint.node == third
 
 
-def test_copies_go_to_stand_ins_if_owners_became_suspected() -> None:
+def test_copies_go_to_fallback_replicas_if_owners_became_suspected() -> None:
     _, second, third = OWNERS
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
@@ -245,7 +245,7 @@ def test_copies_go_to_stand_ins_if_owners_became_suspected() -> None:
     assert {copy.message.hint_for for copy in copies} == gone
 
 
-def test_copy_without_stand_in_is_sent_once_its_owner_is_back() -> None:
+def test_copy_is_sent_once_its_owner_is_back_if_no_fallback_replica_is_free() -> None:
     """Both other owners are suspected briefly, as happens on a busy machine."""
     owners = frozenset(OWNERS)
     ring = claim([member for member in ROUTING.ring.members if member.node in owners], 16)
@@ -279,7 +279,7 @@ BEGIN_S = 2 * DEFAULT_P99_S
 LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
 
 
-def test_mint_has_a_short_start_timeout_if_another_owner_is_left() -> None:
+def test_initial_write_has_a_short_timeout_if_another_owner_can_be_tried() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert mint.timeout_s == BEGIN_S
@@ -290,7 +290,7 @@ def test_mint_has_a_short_start_timeout_if_another_owner_is_left() -> None:
     assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
 
 
-def test_late_mint_is_retried_at_next_owner_which_is_then_preferred() -> None:
+def test_slow_write_is_hedged_at_the_next_owner_which_later_puts_then_prefer() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert at.wakes_at() is not None and at.on_wake(BEGIN_S, WALL, never_heard) == []
@@ -309,7 +309,7 @@ def test_late_mint_is_retried_at_next_owner_which_is_then_preferred() -> None:
     assert other.node == OWNERS[0]
 
 
-def test_late_mint_is_not_retried_if_its_node_was_heard_since() -> None:
+def test_slow_write_is_not_hedged_if_its_node_has_sent_other_messages_since() -> None:
     """The node has already started or dropped the mint, and a retry could add a second version."""
     at = coordinator()
     ask(at, put_of(keys=[b"k"]))
@@ -317,7 +317,7 @@ def test_late_mint_is_not_retried_if_its_node_was_heard_since() -> None:
     assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard)
 
 
-def test_number_of_speculative_mints_is_limited() -> None:
+def test_number_of_hedged_writes_is_limited() -> None:
     at = coordinator()
     for _ in range(200):
         ask(at, put_of(keys=[b"k"]))
@@ -325,7 +325,7 @@ def test_number_of_speculative_mints_is_limited() -> None:
     assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard) == []
 
 
-def test_large_batch_is_not_minted_speculatively() -> None:
+def test_large_batch_of_puts_is_not_hedged() -> None:
     at = coordinator()
     calls = ask(at, put_of(keys=[b"k"] * (MAX_KEYS + 1)))
     assert [call.timeout_s for call in calls] == [1.0]
@@ -399,7 +399,7 @@ def test_request_carries_the_epoch_of_its_keys_owners() -> None:
     assert (mint.node, mint.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
 
 
-def test_mint_refused_for_another_ring_is_retried_at_present_owner() -> None:
+def test_write_refused_for_an_outdated_ring_is_retried_at_the_current_owner() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert reply(at, mint, OTHER) == [ExchangeViews(OWNERS[0])]
@@ -412,7 +412,7 @@ def test_mint_refused_for_another_ring_is_retried_at_present_owner() -> None:
     assert isinstance(done, PutDone) and not done.failures
 
 
-def test_get_counts_the_present_owner_in_place_of_the_previous_owner() -> None:
+def test_get_counts_the_current_owner_in_place_of_the_previous_owner() -> None:
     at = coordinator()
     first, second, _ = ask(at, replace(GET, options=STRICT))
     assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
@@ -514,7 +514,7 @@ def test_batch_put_is_split_if_retried_after_a_ring_change() -> None:
     assert at.in_flight == 2
 
 
-def test_maybe_applied_put_ends_unknown_after_it_was_split() -> None:
+def test_possibly_applied_put_has_unknown_outcome_after_it_was_split() -> None:
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     at.on_ring(GIVEN, 0.1, WALL)
@@ -529,7 +529,7 @@ def test_maybe_applied_put_ends_unknown_after_it_was_split() -> None:
     assert at.in_flight == 0
 
 
-def test_put_in_progress_ends_unknown_if_quorum_becomes_unreachable() -> None:
+def test_put_in_progress_has_unknown_outcome_if_quorum_becomes_unreachable() -> None:
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     at.on_ring(GIVEN, 0.1, WALL)
@@ -549,7 +549,7 @@ def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
     return first, second
 
 
-def test_batch_put_is_not_split_while_first_mint_may_still_succeed() -> None:
+def test_ring_change_does_not_split_a_batch_put_while_its_first_try_may_succeed() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     copies = reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
@@ -557,14 +557,14 @@ def test_batch_put_is_not_split_while_first_mint_may_still_succeed() -> None:
     assert at.in_flight == 1
 
 
-def test_batch_put_is_split_once_its_first_minter_is_lost() -> None:
+def test_batch_put_is_split_by_new_owners_once_its_first_attempt_has_failed() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     of_twin, of_k = at.on_failure(first.call, True, 0.2, WALL)
     assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
 
 
-def test_batch_put_is_split_once_no_other_minter_is_left() -> None:
+def test_batch_put_is_split_by_new_owners_once_no_other_node_can_take_it_whole() -> None:
     """The remaining owner was skipped because the keys' owners differ.
 
     The split allows it again.
@@ -595,7 +595,7 @@ def test_split_put_keeps_its_deadline_and_leaves_other_keys_alone() -> None:
     assert done.contexts[0] is None and None not in done.contexts[1:]
 
 
-def test_split_put_reaches_a_new_owner_outside_its_first_route() -> None:
+def test_split_put_reaches_a_new_owner_outside_its_original_preference_list() -> None:
     """All original owners are suspected or refuse, but the new owner of one key is healthy."""
     at = coordinator(w=1)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
@@ -616,7 +616,7 @@ def test_refused_copy_is_not_resent_after_the_operation_has_ended() -> None:
     assert at.on_exchanged(OWNERS[1], 60.0, WALL) == []
 
 
-def test_speculative_mint_is_not_retried_once_the_first_succeeded() -> None:
+def test_refused_hedged_write_is_not_retried_once_the_original_succeeded() -> None:
     """The second node refuses the speculative mint because it has another ring."""
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
@@ -626,7 +626,7 @@ def test_speculative_mint_is_not_retried_once_the_first_succeeded() -> None:
     assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
 
 
-def test_minted_batch_is_not_split_by_refusal_of_speculative_mint() -> None:
+def test_stored_batch_is_not_split_when_its_hedged_duplicate_is_refused() -> None:
     at = coordinator()
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
@@ -636,7 +636,7 @@ def test_minted_batch_is_not_split_by_refusal_of_speculative_mint() -> None:
     assert at.in_flight == 1
 
 
-def test_mint_is_not_resent_for_an_owner_that_was_given_up() -> None:
+def test_late_refusal_by_a_suspected_owner_does_not_cause_the_put_to_be_resent() -> None:
     """The first owner is suspected and the put moves on. Then the first owner's refusal arrives."""
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
@@ -672,7 +672,7 @@ def strict_put_with_a_suspected_owner() -> tuple[Coordinator, ToNode, ToNode]:
     return at, owner, stand_in
 
 
-def test_strict_put_leaves_the_copy_of_a_suspected_owner_at_a_stand_in() -> None:
+def test_strict_put_sends_a_suspected_owners_copy_to_a_fallback_replica() -> None:
     at, owner, _ = strict_put_with_a_suspected_owner()
     (done,) = to_client(reply(at, owner, Merged()))
     assert not done.failures and at.in_flight == 0
@@ -704,7 +704,9 @@ def test_strict_put_tries_a_suspected_owner_while_another_one_stalls() -> None:
 
 @pytest.mark.parametrize("is_late_first", [False, True])
 @pytest.mark.parametrize("fault", ["suspected", "removed"])
-def test_node_that_gets_no_more_writes_is_not_left_slow(fault: str, is_late_first: bool) -> None:
+def test_node_that_gets_no_more_writes_does_not_stay_flagged_as_slow(
+    fault: str, is_late_first: bool
+) -> None:
     at, gone = coordinator(), frozenset(OWNERS[:1])
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
@@ -719,7 +721,7 @@ def test_node_that_gets_no_more_writes_is_not_left_slow(fault: str, is_late_firs
     assert not at.speculation.slow
 
 
-def test_reader_of_large_values_is_charged_for_them_on_the_fast_path() -> None:
+def test_fast_path_counts_large_read_results_toward_the_clients_fair_share() -> None:
     at, large = coordinator(), state(version(dot("a", 1), bytes(100_000)))
     at.on_request("client", GET, 1.0, 0.0, WALL, "reader")  # remains open
     for fetch in at.on_request("client", GET, 1.0, 0.0, WALL, "reader"):
@@ -762,7 +764,7 @@ def test_retries_at_a_node_with_another_ring_are_limited() -> None:
     assert call.node == OWNERS[1], "the put moves on to the next owner"
 
 
-def test_stand_in_that_becomes_an_owner_is_counted_once() -> None:
+def test_fallback_replica_that_becomes_an_owner_is_counted_once() -> None:
     """While a node stands in for one owner, it receives the slot of another owner."""
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[b"k"]))
@@ -793,7 +795,7 @@ def test_new_owner_that_took_a_hint_first_is_counted_once() -> None:
     assert to_client(reply(at, elsewhere, Merged()))
 
 
-def test_new_owner_that_refused_to_mint_still_gets_its_copy() -> None:
+def test_new_owner_that_refused_the_initial_write_still_gets_a_replica() -> None:
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
     reply(at, mint, OTHER)
@@ -808,7 +810,7 @@ def test_new_owner_that_refused_to_mint_still_gets_its_copy() -> None:
     assert isinstance(done, PutDone) and not done.failures
 
 
-def test_suspected_present_owner_is_skipped_after_view_exchange() -> None:
+def test_suspected_current_owner_is_skipped_after_view_exchange() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)
@@ -828,7 +830,7 @@ def test_timed_out_put_is_not_resent_after_view_exchange() -> None:
     assert exchanged(at, OWNERS[0]) == []
 
 
-def test_mint_moves_to_the_next_owner_if_new_owner_is_suspected() -> None:
+def test_put_moves_to_the_next_owner_if_the_new_owner_is_suspected() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)
@@ -838,7 +840,7 @@ def test_mint_moves_to_the_next_owner_if_new_owner_is_suspected() -> None:
     assert call.node == OWNERS[1] and isinstance(call.message, Mint)
 
 
-def test_copy_goes_to_next_stand_in_if_the_first_became_an_owner() -> None:
+def test_copy_goes_to_next_fallback_replica_if_the_first_became_an_owner() -> None:
     """The first stand-in has become an owner, so it refuses a copy sent under the old epoch."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))

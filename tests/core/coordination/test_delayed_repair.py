@@ -56,7 +56,7 @@ def test_owner_that_still_lacks_a_recent_version_is_repaired_later(held: bytes) 
     assert at.on_tick(0.4, WALL) == at.on_tick(0.5, WALL) == [] and at.in_flight == 0
 
 
-def test_copy_that_was_in_flight_is_not_repaired() -> None:
+def test_read_repair_is_skipped_if_the_missing_write_was_only_in_flight() -> None:
     at = coordinator()
     for _ in range(5):
         assert not repairs_in(answer_all(at, ask(at, GET), None, None, RECENT))
@@ -70,13 +70,13 @@ def test_copy_that_was_in_flight_is_not_repaired() -> None:
     [minted_at(WALL - RECENT_MS), with_mark(RECENT, mark_of(bytes(16), put_ids_of(RECENT)[0]))],
     ids=["older", "minted twice"],
 )
-def test_other_versions_are_repaired_at_once(held: bytes) -> None:
+def test_read_repair_is_immediate_for_versions_that_cannot_still_be_in_flight(held: bytes) -> None:
     at = coordinator()
     ((node, _),) = repairs_in(answer_all(at, ask(at, GET), held, None, held))
     assert node == OWNERS[1] and at.on_tick(0.2, WALL) == at.on_tick(0.3, WALL) == []
 
 
-def test_version_that_only_a_stand_in_has_reaches_the_last_owner() -> None:
+def test_delayed_read_repair_copies_a_version_from_a_fallback_replica_to_an_owner() -> None:
     at, down = coordinator(), frozenset(OWNERS[1:])
     at.on_suspected(down, down, 0.0, WALL)
 

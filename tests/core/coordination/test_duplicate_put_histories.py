@@ -161,7 +161,7 @@ def survives(put: Put, puts: list[Put], left: set[bytes]) -> bool:
 
 
 @pytest.mark.extended
-def test_repeated_mints_lose_no_put_and_show_no_replaced_value() -> None:
+def test_puts_applied_at_two_nodes_lose_no_write_and_revive_no_overwritten_value() -> None:
     repeated = hidden = 0
     coincidences: set[int] = set()
     for seed in HISTORIES:

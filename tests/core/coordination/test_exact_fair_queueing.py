@@ -67,7 +67,7 @@ def test_small_request_starts_at_once_despite_a_long_queue() -> None:
     assert ask(at, "busy", b"k") == []
 
 
-def test_queued_exact_requests_are_served_round_robin_by_client() -> None:
+def test_queued_linearizable_requests_are_served_round_robin_by_client() -> None:
     at = coordinator()
     begun = ask(at, "first", *[KEYS[0]] * 100)
     for client in ("first", "first", "second", "second"):
@@ -122,7 +122,7 @@ def test_unstarted_keys_of_retried_request_end_unknown_at_deadline() -> None:
     assert codes == dict.fromkeys((1, 2, 3, 4, 5), Code.UNKNOWN)
 
 
-def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
+def test_estimated_cost_of_a_get_includes_the_size_of_recent_results() -> None:
     at, get = coordinator(), put_of(KEYS[0], kind=Kind.GET)
     with patch.object(concurrency_limit, "TARGET_QUEUED", 1):
         first, second = (at.on_request("a", get, 1.0, 0.0, WALL, "a") for _ in range(2))

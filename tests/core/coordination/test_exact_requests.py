@@ -71,7 +71,7 @@ def to_client(**columns: Any) -> list[ToClient]:
     return [ToClient("client", ExactDone(**{**given, "clock": 0, "failures": (), **columns}))]
 
 
-def test_exact_write_is_answered_by_its_first_owner() -> None:
+def test_linearizable_write_is_answered_by_its_first_owner() -> None:
     at = Coordinating()
     assert at.begun == [to_node(A, 1, again=False, at=0)]
     assert at.requests.in_flight == 1
@@ -86,14 +86,14 @@ def test_refused_condition_is_final_if_request_was_sent_once() -> None:
 
 
 @pytest.mark.parametrize("reply", [CLOSED, Refused(Code.OVERLOADED, ""), failed(Code.UNAVAILABLE)])
-def test_exact_write_moves_to_next_owner_if_first_did_not_start_it(reply: Any) -> None:
+def test_linearizable_write_moves_to_next_owner_if_first_did_not_start_it(reply: Any) -> None:
     at = Coordinating()
     assert at.reply(1, reply) == [to_node(B, 2, again=False)]
     at = Coordinating()
     assert at.requests.on_failure(1, False, 0.1, WALL) == [to_node(B, 2, again=False)]
 
 
-def test_exact_write_is_retried_with_retry_flag_after_lost_owner() -> None:
+def test_linearizable_write_is_retried_with_retry_flag_after_lost_owner() -> None:
     at = Coordinating()
     assert at.requests.on_failure(1, True, 0.1, WALL) == [to_node(B, 2, again=True)]
     at = Coordinating()
@@ -137,7 +137,7 @@ def test_retry_flag_of_the_client_is_passed_on_to_the_owner() -> None:
     assert at.begun == [to_node(A, 1, again=True, at=0)]
 
 
-def test_exact_write_goes_to_the_new_owner_after_view_exchange() -> None:
+def test_linearizable_write_goes_to_the_new_owner_after_view_exchange() -> None:
     at = Coordinating()
     assert at.reply(1, ELSEWHERE) == [ExchangeViews(A)]
     left = claim([member for member in MEMBERS if member.node != A], 16)
@@ -167,7 +167,7 @@ def test_pause_after_trying_all_owners_grows_with_each_round() -> None:
         ]
 
 
-def test_exact_write_without_a_majority_is_unavailable_at_once() -> None:
+def test_linearizable_write_without_a_majority_is_unavailable_at_once() -> None:
     at = Coordinating()
     at.reply(1, failed(Code.UNAVAILABLE, 2, 1))
     at.reply(2, failed(Code.UNAVAILABLE, 2, 0))
@@ -180,7 +180,7 @@ def test_exact_write_without_a_majority_is_unavailable_at_once() -> None:
     assert at.requests.on_request("client", PUT, 1.0, 0.0, WALL) == expected
 
 
-def test_maybe_applied_exact_write_ends_unknown_not_unavailable() -> None:
+def test_possibly_applied_linearizable_write_has_unknown_outcome_not_unavailable() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     for call in (2, 3):
@@ -192,7 +192,7 @@ def test_maybe_applied_exact_write_ends_unknown_not_unavailable() -> None:
     assert at.requests.in_flight == 0 and at.requests.wakes_at() is None
 
 
-def test_exact_write_at_deadline_is_unknown_only_if_maybe_started() -> None:
+def test_linearizable_write_at_deadline_is_unknown_only_if_maybe_started() -> None:
     at = Coordinating()
     assert at.requests.on_tick(0.9, WALL) == []
     unknown = to_client(failures=(Failure(0, Code.UNKNOWN, 2, 0),))
@@ -203,7 +203,7 @@ def test_exact_write_at_deadline_is_unknown_only_if_maybe_started() -> None:
     assert [failure.code for failure in answer.message.failures] == [Code.UNAVAILABLE]
 
 
-def test_exact_write_is_not_retried_near_its_deadline() -> None:
+def test_linearizable_write_is_not_retried_near_its_deadline() -> None:
     """A retry would probably time out and turn a definite failure into an unknown outcome."""
     at = Coordinating()
     (answer,) = at.reply(1, CLOSED, now=0.85)
@@ -223,7 +223,7 @@ def test_too_old_operation_id_fails_if_sent_once_and_is_unknown_if_retried() -> 
     assert answer.message.failures == (Failure(0, Code.UNKNOWN, 0, 0),)
 
 
-def test_owners_without_exact_keys_are_reported_as_too_old() -> None:
+def test_owners_without_linearizable_keys_are_reported_as_too_old() -> None:
     at = Coordinating()
     for call in (1, 2):
         at.reply(call, Refused(Code.BAD_REQUEST, "not a request to a storage node"))
@@ -231,7 +231,7 @@ def test_owners_without_exact_keys_are_reported_as_too_old() -> None:
     assert answer.message.failures == (Failure(0, Code.TOO_OLD, 0, 0, TOO_OLD.text),)
 
 
-def test_exact_batch_is_split_by_owner_and_answered_together() -> None:
+def test_linearizable_batch_is_split_by_owner_and_answered_together() -> None:
     x, y = keys_of_different_routes(2)
     at = Coordinating(put_of(x, y, x))
     first, second = at.begun
@@ -244,7 +244,7 @@ def test_exact_batch_is_split_by_owner_and_answered_together() -> None:
     assert answer == ToClient("client", both)
 
 
-def test_only_unfinished_keys_of_an_exact_batch_are_retried() -> None:
+def test_only_unfinished_keys_of_a_linearizable_batch_are_retried() -> None:
     at = Coordinating(put_of(KEY, KEY))
     reply = ExactDone([0, 0], [4, 0], [None] * 2, [0, 0], 7, [Failure(1, Code.UNKNOWN, 2, 1)])
     (asked,) = at.reply(1, reply)
@@ -267,7 +267,7 @@ def test_keys_and_values_of_the_wrong_size_fail_alone() -> None:
     assert Coordinating(put_of()).begun == [ToClient("client", ExactDone([], [], [], [], 0, ()))]
 
 
-def test_exact_request_past_deadline_or_over_limits_is_refused() -> None:
+def test_linearizable_request_past_deadline_or_over_limits_is_refused() -> None:
     at = Coordinating(in_flight=1, batch_keys=2, batch_bytes=3)
     codes = [
         at.requests.on_request("other", message, expires, 0.5, WALL)[0].message.code
@@ -281,7 +281,7 @@ def test_exact_request_past_deadline_or_over_limits_is_refused() -> None:
     assert codes == [Code.EXPIRED, Code.OVERLOADED, Code.BAD_REQUEST, Code.BAD_REQUEST]
 
 
-def test_lost_exact_get_is_retried_and_never_ends_unknown() -> None:
+def test_lost_linearizable_get_is_retried_and_never_has_unknown_outcome() -> None:
     at = Coordinating(GET)
     assert at.requests.on_failure(1, True, 0.1, WALL)[0].node == B
     at.reply(2, failed(Code.UNAVAILABLE))
@@ -289,7 +289,7 @@ def test_lost_exact_get_is_retried_and_never_ends_unknown() -> None:
     assert answer.message.failures == (Failure(0, Code.UNAVAILABLE, 2, 1),)
 
 
-def test_too_long_answer_means_that_exact_write_may_be_applied() -> None:
+def test_oversized_reply_leaves_the_outcome_of_a_linearizable_write_unknown() -> None:
     long = Refused(Code.TOO_LONG, "")
     assert Coordinating().reply(1, long) == [to_node(B, 2, again=True)]
     (answer,) = Coordinating(GET).reply(1, long)

@@ -60,7 +60,7 @@ def many(key: bytes) -> Any:
     return put_of(keys=[key] * MANY, w=1)
 
 
-def test_long_request_begins_only_as_many_mints_as_there_is_room_for() -> None:
+def test_large_put_starts_only_as_many_writes_as_the_concurrency_limit_allows() -> None:
     at = coordinator()
     begun = ask(at, "long", LONG)
     assert [call.message.keys for call in begun] == [[KEYS[0]], [KEYS[1]]]
@@ -189,7 +189,7 @@ def test_heavy_request_is_not_starved_by_many_light_ones() -> None:
     assert KEYS[0] in [call.message.keys[0] for call in begun]
 
 
-def test_single_client_may_have_more_in_flight_until_another_comes() -> None:
+def test_single_client_gets_a_higher_concurrency_limit_until_a_second_client_comes() -> None:
     with patch.object(concurrency_limit, "SOLO_FACTOR", 2):
         at = coordinator()
         first, second = ask(at, "busy", LONG)

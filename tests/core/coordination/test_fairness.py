@@ -123,7 +123,7 @@ def test_expired_requests_leave_the_queue_and_the_rest_keeps_order() -> None:
     assert at.late(1.5) == [] and turns(at, 1) == [1, 3, 5]
 
 
-def test_client_has_a_share_until_it_uses_its_part_of_the_limit() -> None:
+def test_client_is_within_its_fair_share_until_it_uses_its_part_of_the_limit() -> None:
     at = FairQueue()
     for _ in range(60):
         at.on_begun("busy")
@@ -137,7 +137,7 @@ def test_client_has_a_share_until_it_uses_its_part_of_the_limit() -> None:
     assert not at.has_share("light", 100)
 
 
-def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
+def test_estimated_cost_of_a_get_includes_the_size_of_recent_results() -> None:
     at = FairQueue()
     at.on_begun("a")
     assert at.weight("a", KEY_COST, 1) == KEY_COST
@@ -168,7 +168,7 @@ def test_requests_of_each_client_all_get_a_turn_in_their_order(
         assert mine == sorted(mine)
 
 
-def test_coordinator_counts_as_shared_for_a_while_after_new_client() -> None:
+def test_coordinator_assumes_several_clients_for_a_while_after_a_new_one_appears() -> None:
     at = FairQueue()
     assert not at.is_shared(None, 1.0) and not at.is_shared(None, 2.0)
     assert at.is_shared("b", 3.0) and at.is_shared("b", 2.9 + SHARED_FOR_S)

@@ -121,7 +121,7 @@ def test_suspected_owner_is_not_asked_if_r_others_are_healthy() -> None:
     assert new_get(A).start() == ask(B, C)
 
 
-def test_get_is_degraded_if_stand_ins_answer_instead_of_owners() -> None:
+def test_get_is_flagged_possibly_stale_if_fallback_replicas_answer_for_owners() -> None:
     get = new_get(A, B)
     assert get.start() == ask(C, A, B, D, E, F)
     get.on_fetched(C, Fetched([OLD]))
@@ -140,7 +140,7 @@ def test_answer_of_a_suspected_owner_counts_toward_the_quorum() -> None:
     assert get.on_fetched(A, Fetched([OLD])) == [found(OLD)]
 
 
-def test_missing_key_at_a_stand_in_never_counts_toward_the_quorum() -> None:
+def test_missing_key_at_a_fallback_replica_never_counts_toward_the_quorum() -> None:
     get = new_get(A, B, C)
     get.start()
     get.on_fetched(D, Fetched([None], complete=False))
@@ -148,7 +148,7 @@ def test_missing_key_at_a_stand_in_never_counts_toward_the_quorum() -> None:
     assert get.on_fetched(F, Fetched([None], complete=False)) == [unavailable(0)]
 
 
-def test_stand_ins_are_asked_once_owners_cannot_reach_the_quorum() -> None:
+def test_fallback_replicas_are_asked_once_owners_cannot_reach_the_quorum() -> None:
     get = new_get()
     get.start()
     assert get.on_failure(A) == []
@@ -170,7 +170,7 @@ def test_get_waits_for_suspected_owner_if_the_quorum_needs_it(
     assert get.on_fetched(C, Fetched([NEW])) == [found(NEW)]
 
 
-def test_get_does_not_wait_for_suspected_owners_if_stand_ins_answer() -> None:
+def test_get_does_not_wait_for_suspected_owners_if_fallback_replicas_answer() -> None:
     get = new_get()
     get.start()
     assert get.on_suspected(A) == []
@@ -189,7 +189,7 @@ def test_strict_get_without_a_quorum_of_owners_is_unavailable() -> None:
     assert get.on_failure(B) == [unavailable(1)]
 
 
-def test_an_owner_that_cannot_prove_its_log_complete_does_not_count() -> None:
+def test_owner_that_may_have_lost_writes_does_not_count_toward_the_read_quorum() -> None:
     """Its versions are merged, but it may lack acknowledged ones (rule proven-copies)."""
     get = new_get()
     get.start()
@@ -198,7 +198,7 @@ def test_an_owner_that_cannot_prove_its_log_complete_does_not_count() -> None:
     assert get.on_fetched(C, NOTHING) == [found(NEW), repair(B, NEW), repair(C, NEW)]
 
 
-def test_stand_ins_are_asked_if_owners_may_have_incomplete_logs() -> None:
+def test_fallback_replicas_are_asked_if_owners_may_have_incomplete_logs() -> None:
     """Two of three owners lost their logs, and a stand-in may hold a write that they lack."""
     get = new_get()
     get.start()
@@ -213,7 +213,7 @@ def test_stand_ins_are_asked_if_owners_may_have_incomplete_logs() -> None:
 # Deadlines.
 
 
-def test_get_without_a_quorum_at_its_deadline_is_degraded() -> None:
+def test_get_without_a_quorum_at_its_deadline_is_flagged_possibly_stale() -> None:
     get = new_get()
     get.start()
     get.on_fetched(A, Fetched([NEW]))
@@ -255,7 +255,7 @@ def test_get_is_unavailable_if_quorum_fails_even_with_busy_owners() -> None:
     assert get.on_failure(C) == [unavailable(0)]
 
 
-def test_degraded_answer_is_returned_although_an_owner_is_busy() -> None:
+def test_get_returns_a_possibly_stale_value_instead_of_failing_if_an_owner_is_busy() -> None:
     get = new_get()
     get.start()
     get.on_fetched(A, Fetched([NEW]))

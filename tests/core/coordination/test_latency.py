@@ -40,7 +40,9 @@ def test_old_samples_have_little_weight() -> None:
     st.lists(st.floats(0.0, 100.0), min_size=MIN_SAMPLES, max_size=300),
     st.sampled_from([0.5, 0.9, 0.99, 1.0]),
 )
-def test_quantile_covers_its_share_of_the_samples(samples: list[float], share: float) -> None:
+def test_at_least_the_requested_fraction_of_samples_lies_below_the_quantile(
+    samples: list[float], share: float
+) -> None:
     found = of(samples).quantile(share)
     assert found is not None
     within = sum(min(sample, EDGES[-1]) <= found for sample in samples)

@@ -30,7 +30,7 @@ def made(minted: Minted, maybe_applied: bool = False) -> MintedKeys:
     return it
 
 
-def test_minted_states_go_to_other_owners_and_contexts_to_caller() -> None:
+def test_new_versions_go_to_the_other_owners_and_causal_contexts_to_the_caller() -> None:
     it = made(Minted(STATES, CLOCKS))
     assert it.merge_for(None) == Merge(KEYS, [0, 1, 0], STATES)
     assert it.merge_for(b"owner").hint_for == b"owner"
@@ -41,7 +41,7 @@ def test_minted_states_go_to_other_owners_and_contexts_to_caller() -> None:
     ("code", "maybe_applied", "told"),
     [(MANY, False, MANY), (ELSE, False, ELSE), (ELSE, True, int(Code.UNKNOWN))],
 )
-def test_refused_key_fails_alone_and_is_unknown_if_maybe_applied(
+def test_refused_key_fails_alone_and_is_unknown_if_possibly_applied(
     code: int, maybe_applied: bool, told: int
 ) -> None:
     states: list[Any] = [STATES[0], None, STATES[2]]
@@ -71,7 +71,7 @@ def test_late_results_of_the_same_puts_are_merged_with_the_first() -> None:
     assert it.outcome(Code.OK, 2, 2, "").contexts == [merge(CLOCKS[0], clock_of(late)), *CLOCKS[1:]]
 
 
-def test_late_result_is_merged_into_its_own_key() -> None:
+def test_late_reply_to_a_hedged_batch_put_is_merged_into_the_matching_key() -> None:
     refused: list[Any] = [None, *STATES[1:]]
     it = made(Minted(refused, [None, *CLOCKS[1:]], [MANY, 0, 0]))
     late = state(version(dot("b", 1), b"v"))
@@ -87,7 +87,7 @@ def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
     assert failure.code == Code.UNAVAILABLE and "disks" in failure.text
 
 
-def test_key_refused_for_load_is_unknown_only_if_maybe_applied() -> None:
+def test_key_refused_for_load_is_unknown_only_if_possibly_applied() -> None:
     busy = [0, int(Code.OVERLOADED), 0]
     for maybe_applied, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
         it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), maybe_applied)

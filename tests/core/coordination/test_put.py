@@ -58,7 +58,7 @@ def ended(code: Code, received: int = 0, w: int = 2, text: str = "") -> Done:
 # Puts without failures.
 
 
-def test_put_mints_at_one_owner_and_succeeds_with_w_copies() -> None:
+def test_put_gets_its_version_at_one_owner_and_succeeds_with_w_copies() -> None:
     put = new_put()
     assert put.start() == [Send(A, MINT)]
     assert put.on_minted(A, MINTED) == [Send(B, MERGE), Send(C, MERGE)]
@@ -68,7 +68,7 @@ def test_put_mints_at_one_owner_and_succeeds_with_w_copies() -> None:
     assert put.closed
 
 
-def test_put_with_w_1_is_answered_after_the_mint_and_continues() -> None:
+def test_put_with_w_1_is_answered_after_the_first_copy_and_keeps_replicating() -> None:
     put = new_put(w=1)
     put.start()
     assert put.on_minted(A, MINTED) == [Send(B, MERGE), Send(C, MERGE), OK]
@@ -87,27 +87,27 @@ def test_put_with_w_equal_to_n_waits_for_all_owners() -> None:
 # The minter fails.
 
 
-def test_suspected_owner_does_not_mint_and_gets_a_stand_in() -> None:
+def test_put_skips_a_suspected_owner_and_sends_its_copy_to_a_fallback_replica() -> None:
     put = new_put(A)
     assert put.start() == [Send(B, MINT)]
     assert put.on_minted(B, MINTED) == [Send(D, hinted(MERGE, A)), Send(C, MERGE)]
 
 
-def test_refused_mint_goes_to_the_next_owner_with_the_same_put_id() -> None:
+def test_refused_initial_write_goes_to_the_next_owner_with_the_same_put_id() -> None:
     put = new_put()
     put.start()
     assert put.on_refused(A, Code.NOT_READY) == [Send(B, MINT)]
     assert put.on_minted(B, MINTED) == [Send(A, MERGE), Send(C, MERGE)]
 
 
-def test_stand_in_mints_with_a_hint_if_all_owners_are_suspected() -> None:
+def test_fallback_replica_assigns_the_version_if_all_owners_are_suspected() -> None:
     put = new_put(A, B, C)
     assert put.start() == [Send(D, hinted(MINT, A))]
     assert put.on_minted(D, MINTED) == [Send(E, hinted(MERGE, B))]
     assert put.on_merged(E) == [OK]
 
 
-def test_late_mint_is_merged_with_the_second_mint_of_the_put() -> None:
+def test_versions_that_two_nodes_assigned_to_one_put_are_merged_and_replicated() -> None:
     """A fails over to B, but both mint. The merge of both versions is sent to all owners."""
     put = new_put()
     put.start()
@@ -118,7 +118,7 @@ def test_late_mint_is_merged_with_the_second_mint_of_the_put() -> None:
     assert put.on_minted(A, MINTED) == []  # a duplicate answer is ignored
 
 
-def test_late_mint_reaches_the_stand_in_and_the_returned_context() -> None:
+def test_second_version_of_a_hedged_put_reaches_fallback_replica_and_context() -> None:
     put = new_put(C, w=3)
     put.start()
     assert put.on_late(A) == [Send(B, AGAIN)]
@@ -134,7 +134,7 @@ def test_late_mint_reaches_the_stand_in_and_the_returned_context() -> None:
 # The minter is slow.
 
 
-def test_late_mint_is_also_sent_to_the_next_owner_and_still_counts() -> None:
+def test_slow_write_is_hedged_at_the_next_owner_and_its_late_reply_still_counts() -> None:
     put = new_put()
     put.start()
     assert put.has_next_owner
@@ -148,7 +148,7 @@ def test_late_mint_is_also_sent_to_the_next_owner_and_still_counts() -> None:
     assert put.on_late(B) == []
 
 
-def test_slow_owners_mint_after_other_owners_and_before_stand_ins() -> None:
+def test_put_tries_slow_owners_after_other_owners_and_before_fallback_replicas() -> None:
     put = Put(MINT, Route((A, B, C), (D, E)), 2, slow=frozenset({A, C}))
     assert put.start() == [Send(B, MINT)]
     assert put.on_refused(B, Code.NOT_READY, MINT) == [Send(A, MINT)]
@@ -156,7 +156,7 @@ def test_slow_owners_mint_after_other_owners_and_before_stand_ins() -> None:
     assert put.on_refused(C, Code.NOT_READY, MINT) == [Send(D, hinted(MINT, A))]
 
 
-def test_put_waits_for_late_minters_if_no_other_node_is_left() -> None:
+def test_put_waits_for_a_slow_owner_if_all_other_nodes_have_refused() -> None:
     put = new_put(spares=())
     put.start()
     put.on_late(A)
@@ -165,7 +165,7 @@ def test_put_waits_for_late_minters_if_no_other_node_is_left() -> None:
     assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
-def test_refusal_by_second_minter_is_unknown_while_first_is_late() -> None:
+def test_refused_hedged_write_has_unknown_outcome_while_the_original_is_pending() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -173,7 +173,7 @@ def test_refusal_by_second_minter_is_unknown_while_first_is_late() -> None:
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_refused_late_mint_does_not_cancel_the_merge_at_that_owner() -> None:
+def test_owner_that_refuses_the_expired_initial_write_still_counts_for_its_copy() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -183,7 +183,7 @@ def test_refused_late_mint_does_not_cancel_the_merge_at_that_owner() -> None:
     assert put.on_merged(A) == [Done(PutOutcome([clock_of(SECOND)]))]
 
 
-def test_first_answer_of_two_minters_is_sent_to_all_owners() -> None:
+def test_put_sent_to_two_nodes_replicates_the_first_returned_version_to_all_owners() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -191,7 +191,7 @@ def test_first_answer_of_two_minters_is_sent_to_all_owners() -> None:
     assert put.on_merged(B) == [MARKED_OK]
 
 
-def test_late_mint_after_the_answer_is_still_sent_to_all_owners() -> None:
+def test_second_version_of_a_hedged_put_is_replicated_even_after_the_answer() -> None:
     """All owners need both versions, or a later put could replace only one of them."""
     put = new_put()
     put.start()
@@ -207,7 +207,7 @@ def test_late_mint_after_the_answer_is_still_sent_to_all_owners() -> None:
     assert put.closed
 
 
-def test_answered_put_closes_when_the_second_minter_fails() -> None:
+def test_answered_put_is_finished_once_its_hedged_write_fails() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -218,7 +218,7 @@ def test_answered_put_closes_when_the_second_minter_fails() -> None:
     assert put.on_failure(B, True, AGAIN) == [] and put.closed
 
 
-def test_mint_refused_by_an_old_release_is_resent_without_retry_flag() -> None:
+def test_initial_write_refused_by_an_old_release_is_resent_without_retry_flag() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -247,7 +247,7 @@ def test_put_that_no_owner_applied_is_unavailable() -> None:
     assert put.on_minted(A, MINTED) == []
 
 
-def test_put_refused_for_memory_reports_no_memory_with_numbers() -> None:
+def test_put_refused_by_full_nodes_reports_their_memory_usage() -> None:
     put = new_put(strict=True)
     put.start()
     put.on_refused(A, Code.READ_ONLY)
@@ -256,7 +256,7 @@ def test_put_refused_for_memory_reports_no_memory_with_numbers() -> None:
     assert put.closed and put.on_minted(A, MINTED) == []
 
 
-def test_stand_in_takes_a_put_that_owners_refuse_for_memory() -> None:
+def test_fallback_replica_takes_a_put_that_owners_refuse_for_memory() -> None:
     put = new_put()
     put.start()
     put.on_refused(A, Code.NO_MEMORY)
@@ -290,7 +290,7 @@ def test_put_refused_for_load_by_any_owner_ends_as_overloaded(
         assert put.closed and put.on_minted(A, MINTED) == []
 
 
-def test_mint_refused_for_load_goes_to_the_next_owner() -> None:
+def test_initial_write_refused_for_load_goes_to_the_next_owner() -> None:
     put = new_put()
     put.start()
     assert put.on_refused(A, Code.OVERLOADED, MINT) == [Send(B, MINT)]
@@ -298,7 +298,7 @@ def test_mint_refused_for_load_goes_to_the_next_owner() -> None:
     assert put.on_merged(C) == [OK]
 
 
-def test_overload_refusals_after_a_lost_mint_end_as_unknown() -> None:
+def test_unanswered_write_followed_by_overload_refusals_has_unknown_outcome() -> None:
     put = new_put(strict=True)
     put.start()
     put.on_refused(A, Code.OVERLOADED, MINT)
@@ -306,7 +306,7 @@ def test_overload_refusals_after_a_lost_mint_end_as_unknown() -> None:
     assert put.on_refused(C, Code.OVERLOADED, MINT) == [ended(Code.UNKNOWN, text=OVERLOADED_TEXT)]
 
 
-def test_lost_mint_among_refusals_ends_as_unknown() -> None:
+def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refuse() -> None:
     put = new_put(strict=True)
     put.start()
     put.on_failure(A, maybe_applied=True)
@@ -322,14 +322,16 @@ def test_lost_mint_among_refusals_ends_as_unknown() -> None:
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_refusal_after_a_lost_mint_is_final_only_for_invalid_context(code: Code, end: Code) -> None:
+def test_refusal_after_an_unanswered_write_is_final_only_for_an_invalid_context(
+    code: Code, end: Code
+) -> None:
     put = new_put()
     put.start()
     put.on_failure(A, maybe_applied=True)
     assert put.on_minted(B, Minted([None], [None], [code])) == [ended(end)]
 
 
-def test_key_refused_by_the_only_minter_fails_with_its_reason() -> None:
+def test_put_refused_by_the_only_node_that_got_it_fails_with_that_nodes_reason() -> None:
     put = new_put()
     put.start()
     refused = Minted([None], [None], [Code.TOO_MANY_SIBLINGS])
@@ -337,7 +339,7 @@ def test_key_refused_by_the_only_minter_fails_with_its_reason() -> None:
     assert put.closed
 
 
-def test_quorum_lost_after_a_mint_ends_as_unknown_at_once() -> None:
+def test_put_that_loses_its_quorum_after_one_copy_has_unknown_outcome_at_once() -> None:
     put = new_put(w=3, strict=True)
     put.start()
     put.on_minted(A, MINTED)
@@ -350,7 +352,7 @@ def test_quorum_lost_after_a_mint_ends_as_unknown_at_once() -> None:
 # Unresponsive or overloaded owners may still be alive.
 
 
-def test_put_waits_for_a_silent_owner_if_no_stand_in_is_left() -> None:
+def test_put_waits_for_a_silent_owner_if_no_fallback_replica_is_left() -> None:
     put = new_put(spares=())
     put.start()
     put.on_minted(A, MINTED)
@@ -367,7 +369,7 @@ def test_put_stops_waiting_for_a_silent_owner_on_lost_connection() -> None:
     assert put.on_failure(B, True, MERGE) == [ended(Code.UNKNOWN, 1)]
 
 
-def test_owner_that_falls_silent_and_then_fails_gets_one_stand_in() -> None:
+def test_owner_that_falls_silent_and_then_fails_gets_one_fallback_replica() -> None:
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)
@@ -414,14 +416,14 @@ def test_refused_merge_is_not_retried_after_the_put_is_answered() -> None:
     assert put.closed and not put.has_deferred
 
 
-def test_timeout_while_minting_ends_as_unknown() -> None:
+def test_timeout_before_the_first_copy_is_confirmed_gives_an_unknown_outcome() -> None:
     put = new_put()
     put.start()
     assert put.on_deadline() == [ended(Code.UNKNOWN)]
     assert put.closed
 
 
-def test_timeout_while_merging_is_unknown_and_copying_continues() -> None:
+def test_timeout_during_replication_gives_an_unknown_outcome_and_copying_continues() -> None:
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)
@@ -436,7 +438,7 @@ def test_timeout_while_merging_is_unknown_and_copying_continues() -> None:
 # Stand-ins (Dynamo §4.6).
 
 
-def test_stand_in_of_a_failed_owner_counts_towards_w() -> None:
+def test_fallback_replica_of_a_failed_owner_counts_towards_w() -> None:
     put = new_put(w=3)
     put.start()
     put.on_minted(A, MINTED)
@@ -445,7 +447,7 @@ def test_stand_in_of_a_failed_owner_counts_towards_w() -> None:
     assert put.on_merged(D) == [OK]
 
 
-def test_owner_and_its_stand_in_count_as_one_copy() -> None:
+def test_owner_and_its_fallback_replica_count_as_one_copy() -> None:
     """After hinted handoff, only the owner would be left of the two."""
     put = new_put(w=3)
     put.start()
@@ -455,7 +457,7 @@ def test_owner_and_its_stand_in_count_as_one_copy() -> None:
     assert put.on_merged(C) == [OK]
 
 
-def test_stand_in_for_the_minter_is_not_a_second_copy() -> None:
+def test_fallback_replica_of_an_owner_that_has_the_put_is_not_a_second_copy() -> None:
     """The minter must be sent the mark of its retried put, but is unreachable by then."""
     put = new_put(spares=(D,))
     put.start()
@@ -468,7 +470,9 @@ def test_stand_in_for_the_minter_is_not_a_second_copy() -> None:
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
-def test_stand_in_whose_owner_answered_is_reassigned(event: Any) -> None:
+def test_fallback_replica_is_reused_for_another_owner_once_its_own_owner_answers(
+    event: Any,
+) -> None:
     put = new_put(w=3, spares=(D,))
     put.start()
     put.on_minted(A, MINTED)
@@ -478,7 +482,7 @@ def test_stand_in_whose_owner_answered_is_reassigned(event: Any) -> None:
     assert put.on_merged(D) == [OK]
 
 
-def test_stand_in_is_not_reassigned_while_an_earlier_reply_may_be_due() -> None:
+def test_fallback_replica_is_not_reassigned_while_an_earlier_reply_may_be_due() -> None:
     """After a late mint D has two merges open. Its second reply must not count as a copy for C."""
     put = new_put(w=3, spares=(D,))
     put.start()
@@ -491,7 +495,7 @@ def test_stand_in_is_not_reassigned_while_an_earlier_reply_may_be_due() -> None:
     assert all(one.outcome.failures for one in effects + put.on_merged(D))
 
 
-def test_timeout_reports_an_owner_and_its_stand_in_as_one_copy() -> None:
+def test_timeout_reports_an_owner_and_its_fallback_replica_as_one_copy() -> None:
     put = new_put(w=3)
     put.start()
     put.on_minted(A, MINTED)
@@ -500,7 +504,7 @@ def test_timeout_reports_an_owner_and_its_stand_in_as_one_copy() -> None:
     assert put.on_deadline() == [ended(Code.UNKNOWN, 2, w=3)]
 
 
-def test_stand_in_that_refuses_is_followed_by_the_next_stand_in() -> None:
+def test_fallback_replica_that_refuses_is_followed_by_the_next_fallback_replica() -> None:
     put = new_put(w=3)
     put.start()
     put.on_minted(A, MINTED)
@@ -510,7 +514,7 @@ def test_stand_in_that_refuses_is_followed_by_the_next_stand_in() -> None:
     assert put.on_refused(E, Code.HINTS_FULL) == [ended(Code.UNKNOWN, 2, w=3)]
 
 
-def test_owner_that_fails_after_the_answer_still_gets_a_stand_in() -> None:
+def test_owner_that_fails_after_the_answer_still_gets_a_fallback_replica() -> None:
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)
@@ -520,7 +524,7 @@ def test_owner_that_fails_after_the_answer_still_gets_a_stand_in() -> None:
     assert put.closed
 
 
-def test_stand_in_gets_a_copy_but_does_not_count_in_a_strict_quorum() -> None:
+def test_fallback_replica_gets_a_copy_but_does_not_count_in_a_strict_quorum() -> None:
     put = new_put(w=3, strict=True)
     put.start()
     put.on_minted(A, MINTED)
@@ -686,7 +690,7 @@ def test_copy_at_a_replaced_owner_counts_once_its_replacement_has_it() -> None:
     assert put.on_merged(A) == [OK]
 
 
-def test_mint_by_a_replaced_owner_does_not_count_as_a_copy() -> None:
+def test_write_stored_by_an_owner_that_left_the_cluster_does_not_count_as_a_copy() -> None:
     put = new_put(w=1)
     put.start()
     assert put.on_removed(frozenset({A})) == []

@@ -54,7 +54,7 @@ def test_get_asks_all_healthy_owners() -> None:
     assert [one.node for one in begin(suspected=(B,))[1]] == [A, C]
 
 
-def test_write_and_get_without_a_healthy_majority_go_to_a_proposer() -> None:
+def test_writes_and_gets_that_lack_a_healthy_majority_both_go_to_a_proposer() -> None:
     assert begin(PUT)[1] == [to_node(A, 1, again=False, at=0)]
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
 
@@ -77,7 +77,7 @@ def test_one_owner_is_outvoted_by_the_last_reply(odd: FetchedExact) -> None:
     assert outcome(odd, fetched(), fetched()) == to_client(versions=[5], values=[b"value"])
 
 
-def test_only_a_read_with_differing_replies_ends_at_a_tick() -> None:
+def test_tick_hands_a_quorum_read_to_paxos_only_if_its_replies_differ() -> None:
     requests, _ = begin()
     requests.on_reply(1, fetched(), 0.05, WALL)
     assert requests.on_tick(0.06, WALL) == []
@@ -85,7 +85,7 @@ def test_only_a_read_with_differing_replies_ends_at_a_tick() -> None:
     assert requests.on_tick(0.1, WALL) == TO_PROPOSER
 
 
-def test_remaining_lifetime_follows_from_the_greatest_age() -> None:
+def test_remaining_ttl_is_computed_from_the_greatest_age_that_a_replica_reports() -> None:
     (answer,) = outcome(fetched(ttl_ms=100, age_ms=99), fetched(ttl_ms=100, age_ms=10))
     assert answer.message.left_ms == [1]
 

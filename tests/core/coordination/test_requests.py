@@ -57,7 +57,7 @@ def mint_of(request: PutRequest, at: int = 0) -> Any:
     return send.message
 
 
-def test_keys_are_grouped_by_route() -> None:
+def test_keys_are_grouped_by_preference_list() -> None:
     x, y = keys_of_different_routes(2)
     request = PutRequest(put_of(keys=[x, y, x]), ROUTING)
     assert [group.rows for group in request.groups] == [[0, 2], [1]]
@@ -109,7 +109,7 @@ def test_request_with_only_refused_keys_is_answered_at_once() -> None:
     assert answer(GetRequest(ClientGet([]), ROUTING)) == GetDone([], [])
 
 
-def test_context_tokens_are_opened_before_they_reach_nodes() -> None:
+def test_context_tokens_are_decoded_into_clocks_before_they_reach_nodes() -> None:
     """Nodes receive None unchanged, empty bytes as CONCURRENT, and a token as its clock."""
     clock = seen(dot("a", 1))
     token = KEYS.token(b"k", clock)
@@ -158,7 +158,7 @@ def test_an_expired_value_does_not_leave_the_coordinator() -> None:
     assert KEYS.open(b"k", done.macs[0] + clock_of(state(expiring))) is not None
 
 
-def test_only_keys_with_too_few_answers_are_marked_degraded() -> None:
+def test_only_keys_that_missed_the_read_quorum_are_flagged_possibly_stale() -> None:
     x, y, z = keys_of_different_routes(3)
     failure = Failure(0, Code.UNAVAILABLE, 2, 1)
 

@@ -33,7 +33,7 @@ def fetch(*partitions: int) -> Fetch:
     return Fetch([b"k"] * len(partitions), list(partitions))
 
 
-def test_message_to_a_former_owner_goes_to_the_slots_new_owner() -> None:
+def test_message_to_a_former_owner_goes_to_the_node_that_replaced_it() -> None:
     now = ring((A, D, C))
     message: Any
     for message in (mint(0), merge(0), fetch(0)):
@@ -51,7 +51,7 @@ def test_new_owner_that_already_got_the_message_gets_no_second() -> None:
     assert reroute(ring((A, C, B)), BEFORE, B, merge(0)) is None
 
 
-def test_stand_in_gets_a_hint_for_the_slots_current_owner() -> None:
+def test_hint_at_a_fallback_replica_names_the_new_owner_after_a_ring_change() -> None:
     now = ring((A, E, C))
     for message in (mint(0, hint_for=B), merge(0, hint_for=B)):
         (found,) = reroute(now, BEFORE, D, message) or ()
@@ -60,12 +60,12 @@ def test_stand_in_gets_a_hint_for_the_slots_current_owner() -> None:
         assert found.message.keys == message.keys and found.message.partitions == [0]
 
 
-def test_stand_in_that_became_an_owner_is_no_stand_in_any_more() -> None:
+def test_fallback_replica_that_became_an_owner_gets_no_hinted_write() -> None:
     assert reroute(ring((A, D, C)), BEFORE, D, merge(0, hint_for=B)) is None
     assert reroute(ring((A, E, D)), BEFORE, D, merge(0, hint_for=B)) is None
 
 
-def test_fetch_from_a_stand_in_is_repeated_at_the_same_node() -> None:
+def test_fetch_from_a_fallback_replica_is_repeated_at_the_same_node() -> None:
     now = ring((A, E, C))
     assert reroute(now, BEFORE, D, fetch(0)) == [Part(None, D, fetch(0), now.epoch_of(0))]
 
@@ -84,5 +84,5 @@ def test_message_is_not_rerouted_if_any_part_has_no_target() -> None:
     assert reroute(ring((A, B, C), (A, C, D)), BEFORE, B, merge(0, 1)) is None
 
 
-def test_copy_request_is_not_rerouted() -> None:
+def test_request_to_copy_a_partition_is_not_rerouted_after_a_ring_change() -> None:
     assert reroute(ring((A, D, C)), BEFORE, B, Copy(0, b"")) is None

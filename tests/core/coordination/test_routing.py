@@ -27,7 +27,7 @@ def pair_stand_ins(route: Route, missing: tuple[bytes, ...] | None = None) -> tu
     return tuple(pair for pair in pairs if pair[1] is not None)
 
 
-def test_a_route_is_the_preference_list_cut_after_the_owners() -> None:
+def test_preference_list_is_split_into_owners_and_fallback_replicas() -> None:
     ring = claim([Member(node, "") for node in (A, B, C, D, E)])
     for partition in range(ring.partitions):
         found = routes_of(ring, frozenset([A]))[ring.route_key(partition)]
@@ -42,18 +42,18 @@ def test_suspected_nodes_stay_owners_but_are_not_healthy() -> None:
     assert tuple(suspecting(A, D).healthy_spares) == (E, F)
 
 
-def test_owners_mint_first_in_their_order() -> None:
+def test_put_tries_owners_first_in_preference_list_order() -> None:
     assert tuple(minters(ROUTE)) == (A, B, C, D, E, F)
     assert tuple(minters(ROUTE, strict=True)) == (A, B, C)
 
 
-def test_first_healthy_owner_mints_and_suspected_owners_are_last() -> None:
+def test_put_tries_healthy_owners_first_and_suspected_owners_last() -> None:
     assert tuple(minters(suspecting(A))) == (B, C, D, E, F, A)
     assert tuple(minters(suspecting(A, E), strict=True)) == (B, C, A)
     assert tuple(minters(suspecting(A, B, C, E))) == (D, F, A, B, C)
 
 
-def test_a_slow_owner_mints_after_the_other_healthy_owners() -> None:
+def test_put_tries_a_slow_owner_after_the_other_healthy_owners() -> None:
     assert tuple(minters(suspecting(), slow=frozenset({A, D}))) == (B, C, A, D, E, F)
     assert tuple(minters(suspecting(B), slow=frozenset({A, B}))) == (C, A, D, E, F, B)
 
@@ -67,18 +67,18 @@ def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
     assert {A, C} | {spare for _, spare in pairs} == set(tuple(minters(down))[:3])
 
 
-def test_missing_owner_gets_its_own_stand_in_while_any_is_left() -> None:
+def test_missing_owner_gets_its_own_fallback_replica_while_any_is_left() -> None:
     assert pair_stand_ins(ROUTE, (C, A)) == ((A, D), (C, E))
     assert pair_stand_ins(suspecting(A, B, C, D, E)) == ((A, F),)
     assert pair_stand_ins(ROUTE) == ()
 
 
-def test_failed_stand_in_is_followed_by_the_next() -> None:
+def test_failed_fallback_replica_is_followed_by_the_next() -> None:
     stand_ins = StandIns(ROUTE)
     assert [stand_ins.next_for(A) for _ in range(4)] == [D, E, F, None]
 
 
-def test_stand_in_that_mints_is_not_used_for_another_owner() -> None:
+def test_fallback_replica_in_use_is_not_chosen_for_another_owner() -> None:
     stand_ins = StandIns(ROUTE)
     stand_ins.use(D)
     assert stand_ins.next_for(A) == E
@@ -89,29 +89,29 @@ def placed(*suspected: bytes, **places: str) -> Route:
     return Route(ROUTE.owners, ROUTE.spares, frozenset(suspected), by_node)
 
 
-def test_stand_in_is_chosen_in_a_zone_without_another_copy() -> None:
+def test_fallback_replica_is_chosen_in_a_zone_without_another_copy() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "x", "F": "z"}
     assert pair_stand_ins(placed(A, **zones)) == ((A, E),)
     assert pair_stand_ins(placed(B, **zones)) == ((B, D),)
     assert pair_stand_ins(placed(A, B, C, **zones)) == ((A, D), (B, E), (C, F))
 
 
-def test_zone_of_an_unreachable_owner_is_free_for_its_stand_in() -> None:
+def test_zone_of_an_unreachable_owner_is_free_for_its_fallback_replica() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "x", "F": "z"}
     assert StandIns(placed(**zones)).next_for(A) == E
 
 
-def test_fourth_zone_is_as_good_for_a_stand_in_as_the_owners_zone() -> None:
+def test_unused_zone_suits_a_fallback_replica_as_well_as_the_failed_owners_zone() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "w", "F": "x"}
     assert pair_stand_ins(placed(A, **zones)) == ((A, E),)
 
 
-def test_stand_in_uses_another_machine_if_every_zone_is_taken() -> None:
+def test_fallback_replica_uses_another_machine_if_every_zone_is_taken() -> None:
     places = {"A": "x1", "B": "y1", "C": "y2", "D": "y1", "E": "y3", "F": "y2"}
     assert pair_stand_ins(placed(A, **places)) == ((A, E),)
 
 
-def test_first_stand_in_is_used_if_every_place_is_taken() -> None:
+def test_first_fallback_replica_is_used_if_all_zones_and_machines_hold_a_copy() -> None:
     places = {"A": "x1", "B": "y1", "C": "z1", "D": "y1", "E": "z1", "F": "y1"}
     assert pair_stand_ins(placed(A, **places)) == ((A, D),)
 
@@ -131,7 +131,9 @@ def routes(draw: st.DrawFn) -> Route:
 
 @pytest.mark.extended
 @given(routes(), st.data())
-def test_stand_ins_are_used_once_and_only_while_healthy(found: Route, data: st.DataObject) -> None:
+def test_fallback_replicas_are_used_once_and_only_while_healthy(
+    found: Route, data: st.DataObject
+) -> None:
     stand_ins = StandIns(found)
     owners = data.draw(st.lists(st.sampled_from(found.owners), max_size=10))
     given_out = [stand_ins.next_for(owner) for owner in owners]
@@ -143,7 +145,7 @@ def test_stand_ins_are_used_once_and_only_while_healthy(found: Route, data: st.D
 
 @pytest.mark.extended
 @given(routes())
-def test_stand_ins_stay_out_of_taken_zones_while_there_is_a_choice(found: Route) -> None:
+def test_fallback_replicas_avoid_zones_that_hold_a_copy_if_they_can(found: Route) -> None:
     if not found.places:
         return
     zone = {node: place[0] for node, place in found.places.items()}
@@ -158,7 +160,7 @@ def test_stand_ins_stay_out_of_taken_zones_while_there_is_a_choice(found: Route)
 
 @pytest.mark.extended
 @given(routes(), st.booleans())
-def test_minters_are_healthy_nodes_first_and_suspected_owners_last(
+def test_put_tries_healthy_owners_then_fallback_replicas_then_suspected_owners(
     found: Route, strict: bool
 ) -> None:
     order = tuple(minters(found, strict))

@@ -34,7 +34,7 @@ def never_heard(node: bytes) -> float:
     return 1e9
 
 
-def test_quick_node_counts_as_late_after_the_minimum_time() -> None:
+def test_write_to_a_fast_node_is_hedged_after_the_minimum_delay() -> None:
     speculation = used_to(0.001)
     assert speculation.on_mint(900, A, 1.0) == MIN_WAIT_S
     assert speculation.wakes_at() == pytest.approx(1.0 + MIN_WAIT_S + MIN_REPLY_S)
@@ -44,7 +44,7 @@ def test_quick_node_counts_as_late_after_the_minimum_time() -> None:
     assert speculation.wakes_at() is None
 
 
-def test_slow_node_is_late_only_after_the_time_that_it_usually_takes() -> None:
+def test_write_to_a_slow_node_is_hedged_only_after_its_usual_latency() -> None:
     speculation = used_to(0.2)
     usual_s = speculation.p99_s(A)
     assert 0.2 <= usual_s <= 0.25
@@ -53,7 +53,7 @@ def test_slow_node_is_late_only_after_the_time_that_it_usually_takes() -> None:
     assert speculation.p99_s(B) == DEFAULT_P99_S
 
 
-def test_answered_or_ended_mint_is_not_late() -> None:
+def test_answered_or_cancelled_write_is_not_hedged() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     speculation.on_mint(2, A, 0.0)
@@ -63,11 +63,11 @@ def test_answered_or_ended_mint_is_not_late() -> None:
     assert speculation.late(0.2, never_heard) == [] and speculation.slow == frozenset()
 
 
-def test_answer_delayed_by_a_fault_does_not_change_the_usual_time() -> None:
+def test_reply_delayed_by_a_fault_does_not_change_the_latency_estimate() -> None:
     assert used_to(FAULT_S * 1.1).p99_s(A) == DEFAULT_P99_S
 
 
-def test_a_node_is_slow_until_it_persists_something() -> None:
+def test_node_stays_flagged_as_slow_until_it_acknowledges_a_write() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     speculation.late(LATE_S, never_heard)
@@ -94,7 +94,7 @@ def test_suspected_node_no_longer_counts_as_slow() -> None:
     assert speculation.slow == frozenset()
 
 
-def test_late_wake_of_the_coordinator_makes_no_node_slow() -> None:
+def test_late_timer_at_the_coordinator_flags_no_node_as_slow() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     assert speculation.late(5.0, never_heard) == [] and speculation.slow == frozenset()
@@ -105,7 +105,7 @@ def test_late_wake_of_the_coordinator_makes_no_node_slow() -> None:
 
 
 @given(st.lists(st.booleans(), max_size=400))
-def test_speculative_mints_stay_within_their_share(wanted: list[bool]) -> None:
+def test_hedged_writes_stay_within_their_budget(wanted: list[bool]) -> None:
     speculation, spent = Speculation(), 0
     for call, wants in enumerate(wanted):
         speculation.on_mint(call, A, 0.0)

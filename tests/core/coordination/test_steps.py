@@ -65,7 +65,7 @@ def test_trace_shows_owners_with_different_versions_as_behind() -> None:
     assert [one.get("behind") for one in trace_of(steps)["calls"]] == [1, 1, None]
 
 
-def test_trace_shows_a_skipped_owner_and_the_hint_of_its_stand_in() -> None:
+def test_trace_shows_a_skipped_owner_and_the_hint_of_its_fallback_replica() -> None:
     at = coordinator()
     suspected = frozenset({OWNERS[2]})
     at.on_suspected(suspected, suspected, 0.0, WALL)
@@ -86,7 +86,7 @@ def test_trace_shows_when_a_node_was_suspected() -> None:
     assert "suspected_ms" not in calls["n0"]
 
 
-def test_trace_distinguishes_stand_ins_from_owners_in_a_get() -> None:
+def test_trace_distinguishes_fallback_replicas_from_owners_in_a_get() -> None:
     at = coordinator()
     steps, (first, second, _) = begin(at, ClientGet([b"k"]))
     for call in (first, second):
@@ -105,7 +105,7 @@ def test_trace_shows_the_reason_of_a_refusal() -> None:
     assert second["node"] == "n1" and second["asks"] == "mint"
 
 
-def test_trace_of_an_exact_operation_shows_each_owner_it_tried() -> None:
+def test_trace_of_a_linearizable_operation_shows_each_owner_it_tried() -> None:
     at, steps = ExactRequests(ROUTING), TraceRecorder(0.0)
     nothing, zero = [None], [0]
     message = ClientExact([b"k"], [int(Kind.GET)], nothing, nothing, zero, [b""])

@@ -190,7 +190,7 @@ def test_returning_owner_drops_values_that_were_deleted_while_it_was_down(stage)
     assert all(node.owner.tracked_keys == 0 for node in stage.nodes)
 
 
-def test_replacement_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None:
+def test_recovering_acceptor_ignores_a_tombstone_compaction_made_during_its_copy(stage) -> None:
     for key in (b"m", b"n", b"o"):
         write(stage, key, Kind.PUT, bytes(6000))
     stage.holds = lambda source, target, message: (
@@ -208,7 +208,7 @@ def test_replacement_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None
     assert stage.get(2) == b"missing from the first page"
 
 
-def test_cutoff_differs_from_a_ballot_that_its_node_used_before_a_restart(stage) -> None:
+def test_compaction_ballot_differs_from_ballots_that_its_node_used_before_a_restart(stage) -> None:
     stage.put(0, b"old")
     stage.do(0, Kind.DELETE)
     stage.go(10)
@@ -226,7 +226,7 @@ def test_cutoff_differs_from_a_ballot_that_its_node_used_before_a_restart(stage)
     assert len({stage.get(by) for by in (2, 0, 2, 0)}) == 1 and stage.judged() == ""
 
 
-def test_owner_whose_disk_fails_is_left_out(stage) -> None:
+def test_tombstones_are_compacted_without_an_owner_whose_disk_fails(stage) -> None:
     write(stage, b"other", Kind.PUT, b"value")
     stage.nodes[2].is_disk_bad = True
     stage.do(0, Kind.DELETE)
@@ -242,7 +242,7 @@ def test_failing_compactions_are_retried_with_growing_pauses(stage, monkeypatch)
     assert 2 < len(begun) < 2 * 20
 
 
-def test_cutoffs_are_cleared_one_at_a_time(monkeypatch) -> None:
+def test_partitions_are_recompacted_one_at_a_time_after_an_owner_returns(monkeypatch) -> None:
     """Clearing rewrites most keys, so several at once would delay the clients' operations."""
     monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
     stage = Stage(partitions=4)
@@ -265,14 +265,14 @@ def test_cutoffs_are_cleared_one_at_a_time(monkeypatch) -> None:
     assert cutoffs(stage) == [] and len(running) >= 4 and max(running) == 0
 
 
-def test_version_numbers_go_on_after_a_compaction(stage) -> None:
+def test_version_numbers_keep_increasing_after_a_compaction(stage) -> None:
     compact_without_n2(stage)
     stage.only(1, 2)
     stage.put(2, b"new", condition=0)
     assert stage.history[b"k"][-1][2][3] == 3
 
 
-def test_node_without_the_feature_level_keeps_the_tombstone(stage) -> None:
+def test_tombstone_is_kept_if_an_owner_does_not_support_compaction_yet(stage) -> None:
     stage.nodes[1].owner.compactor.is_enabled = False
     stage.put(0, b"old")
     stage.only(0, 1)
@@ -315,7 +315,7 @@ class Outages(World):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("n", [3, 5])
-def test_hilogs_with_long_outages_are_linearizable(n: int, seeds: range) -> None:
+def test_histories_with_long_outages_are_linearizable(n: int, seeds: range) -> None:
     count: Counter[str] = Counter()
     for seed in range(max(40, len(seeds) // 4)):
         world = Outages(seed, n)

@@ -159,7 +159,7 @@ def test_refused_operation_stays_refused_when_it_is_retried() -> None:
     assert apply(gone, late) == (gone, Result(Outcome.REFUSED, 1, None))
 
 
-def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
+def test_write_too_old_for_duplicate_detection_is_refused() -> None:
     other = b"bobby"
     content, _ = apply(Content(), put(1, b"old"))
     for number in range(2):  # a single client might have a wrong clock
@@ -173,7 +173,7 @@ def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
     assert apply(content, put(2, b"x"))[1].outcome is Outcome.DONE
 
 
-def test_operation_that_would_be_forgotten_at_once_is_not_done() -> None:
+def test_write_is_refused_if_its_id_is_too_old_to_be_kept_for_detecting_retries() -> None:
     """Its retry could not be recognised, so a client with a slow clock must use a newer id."""
     content = Content()
     for client in (b"alice", b"bobby"):
@@ -197,7 +197,7 @@ def test_number_of_remembered_operations_is_bounded(monkeypatch: pytest.MonkeyPa
     assert apply(content, ExactOperation(Kind.ADD, b"1", id=id_of(7, 1)))[1] == Result(None)
 
 
-def test_single_client_clock_ahead_makes_no_operation_too_late() -> None:
+def test_one_client_with_a_fast_clock_does_not_make_other_clients_ids_look_too_old() -> None:
     content, hour_ms = Content(), 3_600_000
     for number in range(300):
         ms, client = (hour_ms + number, b"ahead") if number % 7 == 0 else (number, b"%05d" % number)
@@ -230,7 +230,7 @@ def test_backup_is_restored_unless_the_key_has_newer_content(
         assert (after, answer) == (before, Result(Outcome.REFUSED, before.version, before.value))
 
 
-def test_put_restarts_the_lifetime_and_add_to_a_value_does_not() -> None:
+def test_put_restarts_the_ttl_and_incrementing_an_existing_value_does_not() -> None:
     leased, _ = apply(Content(), put(1, b"1", ttl_ms=500))
     assert (leased.ttl_ms, leased.since) == (500, id_of(1))
     more, _ = apply(leased, add(2, b"1", ttl_ms=900))
@@ -282,7 +282,7 @@ def test_add_with_the_integer_condition_refuses_leading_zeros(held: bytes, end: 
     assert run(Content(held, 1), Kind.ADD, 5, b"1", IF_INTEGER)[1].outcome == end
 
 
-def test_absent_since_fails_if_the_key_had_a_value_meanwhile() -> None:
+def test_condition_that_a_key_stayed_absent_fails_if_it_had_a_value_meanwhile() -> None:
     def version_of(content: Content) -> int:
         return decode_content(run(content, Kind.INSPECT, 0)[1].value).version
 

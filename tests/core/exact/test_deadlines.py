@@ -7,7 +7,7 @@ from dynamo_ray.core.messages.messages import Code
 from tests.core.exact.stage import Stage
 
 
-def test_operation_that_waits_for_slow_owners_names_the_time_out() -> None:
+def test_error_of_an_operation_that_waits_for_slow_owners_mentions_the_timeout() -> None:
     stage, replies = Stage(), []
     stage.slow_disks = {1, 2}
     put = Operate([b"k"], [0], [Kind.PUT], [b"v"], [None], [0], [stage.new_id()])

@@ -17,11 +17,11 @@ def taken(disk: Disk) -> tuple[bool, bool]:
     return transfer.on_page_reply(page, KNOWS_NONE), transfer.is_complete
 
 
-def test_slot_without_votes_may_go_to_a_node_of_an_old_release() -> None:
+def test_replica_without_paxos_state_may_move_to_a_node_of_an_old_release() -> None:
     assert taken(Disk()) == (True, True)
 
 
-def test_slot_with_any_vote_may_not_go_to_a_node_of_an_old_release() -> None:
+def test_replica_with_paxos_state_may_not_move_to_a_node_of_an_old_release() -> None:
     promised, accepted = Disk(), Disk()
     assert promised.ask(1) and taken(promised) == (False, False)
     assert accepted.ask(1, Content(b"value", 1).to_bytes()) and taken(accepted) == (False, False)

@@ -568,7 +568,7 @@ def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], 
         (tombstone, "the GC watermark keeps the promise of a removed key"),
     ],
 )
-def test_some_event_order_is_wrong_without_the_rule(
+def test_disabling_a_safety_rule_makes_some_event_order_inconsistent(
     case: Callable[[], int], rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     BREAKS[rule](monkeypatch)

@@ -49,7 +49,7 @@ BALLOTS = st.binary(max_size=60)
 # ---- acceptor ids and ballots
 
 
-def test_a_new_acceptor_id_is_greater_and_no_other_slot_changes() -> None:
+def test_new_acceptor_id_is_greater_and_the_other_acceptors_keep_their_ids() -> None:
     acceptor_ids = with_new_acceptor_id(ACCEPTOR_IDS, 1, b"12345678")
     assert (
         acceptor_id_of(acceptor_ids, 1)
@@ -60,7 +60,7 @@ def test_a_new_acceptor_id_is_greater_and_no_other_slot_changes() -> None:
     assert with_new_acceptor_id(acceptor_ids, 1, b"00000000") > acceptor_ids
 
 
-def test_acceptor_ids_are_merged_slot_by_slot() -> None:
+def test_merging_acceptor_ids_keeps_the_greater_id_for_each_replica() -> None:
     one, other = (
         with_new_acceptor_id(ACCEPTOR_IDS, 0, b"a" * 8),
         with_new_acceptor_id(ACCEPTOR_IDS, 2, b"b" * 8),
@@ -130,7 +130,7 @@ def meta(
         (PartitionMeta(ACCEPTOR_IDS), 0, False),
     ],
 )
-def test_votes_are_kept_only_if_no_other_node_had_the_slot(
+def test_node_keeps_its_right_to_vote_only_if_no_other_node_held_its_replica(
     before: PartitionMeta, generation: int, is_kept: bool
 ) -> None:
     after = before.kept(4, generation, 1)
@@ -138,7 +138,7 @@ def test_votes_are_kept_only_if_no_other_node_had_the_slot(
     assert is_kept or after is before
 
 
-def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
+def test_node_loses_its_right_to_vote_once_its_replica_moves_to_another_node() -> None:
     held = meta(2)
     for known in ({4: Slot(3, OTHER)}, {4: Slot(2, OTHER)}):
         assert held.given(ME, known) == PartitionMeta(ACCEPTOR_IDS)
@@ -195,7 +195,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_unlogged_promise_is_refused_while_the_log_is_uncertain() -> None:
+def test_promise_may_not_skip_the_log_while_a_failed_append_remains_in_it() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])

@@ -42,7 +42,7 @@ def test_tombstone_of_an_expired_value_stays_while_an_owner_lacks_it(stage: Stag
     assert stage.get(0) is None
 
 
-def test_delayed_forget_does_not_remove_a_later_write(stage: Stage) -> None:
+def test_delayed_tombstone_removal_does_not_remove_a_later_write(stage: Stage) -> None:
     stage.do(0, Kind.DELETE)
     stage.holds = lambda source, target, message: isinstance(message, Forget)
     stage.go(1.5 * RETENTION_MS)
@@ -53,7 +53,7 @@ def test_delayed_forget_does_not_remove_a_later_write(stage: Stage) -> None:
     assert stage.get(1) == b"new"
 
 
-def test_source_deletes_its_registers_and_a_replaced_node_keeps_them(stage: Stage) -> None:
+def test_transfer_source_deletes_its_registers_but_a_replaced_node_keeps_them(stage: Stage) -> None:
     stage.put(0, b"value")
     stage.move(0, to=3, by=0)
     stage.go(5000)

@@ -68,7 +68,7 @@ def test_ballot_below_a_promise_is_refused_after_a_power_loss() -> None:
     assert not disk.ask(5, b"late")
 
 
-def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
+def test_promise_is_kept_after_the_replica_moves_to_another_node() -> None:
     source, target = Disk(), Disk(D)
     assert source.ask(1) and source.ask(7)
     source.start()  # ballot 7 is forgotten; only the reserved range is on disk
@@ -87,7 +87,7 @@ def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
-def test_new_node_with_a_full_disk_passes_on_its_right_to_vote() -> None:
+def test_new_node_with_a_full_disk_can_transfer_its_votes_to_the_next_owner() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN, is_new=True)
     source.on_failed(cut_back=True)
@@ -96,7 +96,7 @@ def test_new_node_with_a_full_disk_passes_on_its_right_to_vote() -> None:
     assert target.owner.acceptor.votes_for(0)
 
 
-def test_target_with_a_full_disk_passes_on_its_right_to_vote() -> None:
+def test_transfer_target_with_a_full_disk_can_pass_its_votes_to_the_next_owner() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)

@@ -376,7 +376,7 @@ def violation_of(rule: str, patch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.mark.parametrize("rule", SCENARIOS)
-def test_scenario_is_linearizable_with_its_rule_and_not_without(
+def test_scenario_is_linearizable_unless_its_safety_rule_is_disabled(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert violation_of(rule, monkeypatch) == ""
@@ -392,7 +392,7 @@ def ends_of(stage: Stage, by: int, ttl_ms: int) -> list[Any]:
     return [before, stage.get(by)]
 
 
-def test_a_value_ends_with_its_lifetime_and_not_before() -> None:
+def test_value_expires_at_the_end_of_its_ttl_and_not_before() -> None:
     stage = Stage()
     assert ends_of(stage, 0, 1000) == [b"lease", None]
     assert ends_of(stage, 2, 5000) == [b"lease", None]

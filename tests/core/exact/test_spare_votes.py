@@ -26,7 +26,7 @@ def committed() -> Stage:
     return stage
 
 
-def test_source_deletes_its_registers_once_the_target_votes() -> None:
+def test_transfer_source_deletes_its_registers_once_the_target_votes() -> None:
     stage = committed()
     stage.release()
     stage.go(2000)
@@ -34,7 +34,7 @@ def test_source_deletes_its_registers_once_the_target_votes() -> None:
 
 
 @pytest.mark.parametrize("source_restarts", [False, True])
-def test_replacement_of_a_lost_target_gets_the_registers_of_the_source(
+def test_node_that_replaces_a_lost_transfer_target_gets_the_sources_registers(
     source_restarts: bool,
 ) -> None:
     stage = committed()
@@ -49,7 +49,7 @@ def test_replacement_of_a_lost_target_gets_the_registers_of_the_source(
     assert 0 not in holders(stage)
 
 
-def test_target_that_lost_its_disk_gets_the_registers_again() -> None:
+def test_transfer_target_that_lost_its_disk_gets_the_registers_again() -> None:
     stage = committed()
     stage.lose_disk(1)
     stage.release()
@@ -58,7 +58,7 @@ def test_target_that_lost_its_disk_gets_the_registers_again() -> None:
     assert holders(stage) == [1]
 
 
-def test_replacement_of_a_lost_source_gets_the_registers_of_the_target() -> None:
+def test_node_that_replaces_a_lost_transfer_source_gets_the_targets_registers() -> None:
     stage = committed()
     stage.nodes[0].stop(0)
     stage.replace(0, 2)
@@ -67,7 +67,7 @@ def test_replacement_of_a_lost_source_gets_the_registers_of_the_target() -> None
     assert 1 not in holders(stage)
 
 
-def test_replacement_waits_for_a_node_that_is_down() -> None:
+def test_vote_recovery_with_one_replica_waits_for_a_node_that_is_down() -> None:
     stage = committed()
     stage.nodes[1].stop(0)
     stage.release()
@@ -81,7 +81,7 @@ def test_replacement_waits_for_a_node_that_is_down() -> None:
     assert stage.get(2) == b"value"
 
 
-def test_replacement_goes_on_without_a_node_that_is_down_once_it_is_replaced() -> None:
+def test_vote_recovery_stops_waiting_for_a_down_node_once_that_node_is_replaced() -> None:
     stage = Stage(1)
     stage.nodes[2].stop(0)
     stage.lose_disk(0)
@@ -93,7 +93,7 @@ def test_replacement_goes_on_without_a_node_that_is_down_once_it_is_replaced() -
     assert stage.get(0) == b"new"
 
 
-def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypatch) -> None:
+def test_registers_left_by_a_transfer_do_not_revive_a_key_removed_since(monkeypatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
     stage = committed()
     stage.release()
@@ -108,7 +108,7 @@ def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypat
     assert stage.get(1) is None
 
 
-def test_replacement_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
+def test_vote_recovery_takes_the_newer_of_two_copies_left_by_transfers(monkeypatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
     stage = committed()
     stage.release()

@@ -326,7 +326,7 @@ def test_malformed_message_raises_only_bad_message_error(kind: Any, given: list[
     ],
     ids=repr,
 )
-def test_invalid_exact_request_is_refused_whole(wrong: dict[str, Any]) -> None:
+def test_invalid_linearizable_request_is_refused_whole(wrong: dict[str, Any]) -> None:
     assert from_fields(EXACT.KIND, to_fields(EXACT)) == EXACT
     with pytest.raises(BadMessageError):
         from_fields(EXACT.KIND, to_fields(replace(EXACT, **wrong)))

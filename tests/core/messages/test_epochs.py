@@ -95,7 +95,7 @@ def test_request_is_refused_if_owners_are_in_another_order() -> None:
 
 
 @pytest.mark.parametrize("message", [CONFIRM, REAP])
-def test_confirm_and_reap_require_the_same_whole_ring(message: Any) -> None:
+def test_tombstone_removal_requests_require_agreement_on_the_whole_ring(message: Any) -> None:
     """A node that the sender does not know may still hold the key that is being reaped."""
     assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
     newcomer = Ring(3, 1, (*MEMBERS, Member(node_id("d"), "d")), RING.slots)
@@ -137,7 +137,7 @@ def code_of(answer: Any) -> int | None:
     return answer.code if isinstance(answer, Refused) else None
 
 
-def test_former_owner_refuses_reads_and_writes_of_a_moved_slot() -> None:
+def test_former_owner_refuses_reads_and_writes_of_a_moved_partition() -> None:
     """The requests carry the old epoch, as from a coordinator that has not seen the transfer."""
     at = World(TWO, {A: [keys(3), {}]})
     before = at.placements[C].ring.epoch_of(0)

@@ -60,7 +60,7 @@ def test_range_request_needs_the_epoch_of_the_whole_ring() -> None:
     assert reply_of(ask(at, Range(b"", b"", 9), epoch=at._ring.epoch)).last
 
 
-def test_range_page_names_the_doubted_partitions() -> None:
+def test_range_page_names_the_possibly_incomplete_partitions() -> None:
     at = node()
     at.replica.doubted = frozenset({0, 1})
     assert reply_of(ask(at, Range(b"", b"", 9))).doubted == sorted(at.replica.owned)
@@ -161,7 +161,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_duplicate_timers_for_sorting_keys_end_at_the_next_tick(
+def test_duplicate_wakeups_for_building_the_sorted_key_index_stop_at_the_next_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -173,7 +173,7 @@ def test_duplicate_timers_for_sorting_keys_end_at_the_next_tick(
     assert at.on_wake(NOW + 1 + rest.after_ms) == [Wake(0)]
 
 
-def test_node_that_gives_slots_away_refuses_waiting_range_requests(
+def test_node_that_gives_partitions_away_refuses_waiting_range_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may have deleted the keys already, and would count as an owner that has none."""
@@ -187,7 +187,7 @@ def test_node_that_gives_slots_away_refuses_waiting_range_requests(
 
 
 @pytest.mark.parametrize("kind", [dict, new_map])
-def test_exact_keys_are_listed_with_their_versions(
+def test_linearizable_keys_are_listed_with_their_versions(
     kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ranges, "MAX_KEYS", 2)
@@ -214,7 +214,7 @@ def test_exact_keys_are_listed_with_their_versions(
     assert reply.message.keys == [b"d", b"f"]
 
 
-def test_range_request_is_answered_before_exact_keys_are_enabled(
+def test_range_request_is_answered_before_linearizable_keys_are_enabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -226,7 +226,7 @@ def test_range_request_is_answered_before_exact_keys_are_enabled(
     assert reply_of(at.on_wake(NOW + 9)).keys == [b"a", b"a", b"b", b"b"]
 
 
-def test_node_without_exact_keys_reports_its_partitions_as_doubted() -> None:
+def test_node_without_linearizable_keys_lists_its_partitions_as_possibly_incomplete() -> None:
     at = node()
     page = reply_of(ask(at, Range(b"", b"", 9, exact=True)))
     assert page.keys == [] and page.doubted == sorted(at.replica.owned)

@@ -61,7 +61,7 @@ class Link:
             self.send(), self.deliver_poll(), self.deliver_reply(), self.tick(1)
 
 
-def test_both_ends_agree_on_the_watches_after_any_order_of_events():
+def test_subscriber_and_server_agree_on_the_watches_after_any_order_of_events():
     for seed in range(300):
         rng, link = Random(seed), Link()
         for _ in range(60):
@@ -106,7 +106,7 @@ def test_watches_of_a_dropped_subscriber_are_removed_in_steps(monkeypatch):
     assert [link.tick(0) or link.far.count for _ in range(3)] == [1500, 500, 0]
 
 
-def test_poll_that_cannot_be_held_is_answered_at_once_with_a_pause():
+def test_long_poll_that_cannot_stay_open_is_answered_at_once_with_a_retry_delay():
     far = Subscribers(print, print)
     far.on_poll("ray", Poll(ID, 1, True, [b"k"], [1]), 0.0, may_hold=False)
     (reply,) = far.take_replies(0.0)
@@ -186,7 +186,7 @@ def test_cancelled_waits_leave_nothing_behind_even_if_no_poll_is_answered():
     assert list(waits._keys) == [b"kept"] and waits.reads_at == waits.polls_at == inf
 
 
-def test_deadlines_that_keep_moving_take_no_more_memory():
+def test_rescheduling_deadlines_repeatedly_takes_no_more_memory():
     deadlines = Deadlines()
     deadlines.set("first", 1)
     for due in range(10_000):

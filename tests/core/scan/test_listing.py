@@ -37,7 +37,7 @@ def test_listing_fails_with_only_one_of_three_owners() -> None:
     ]
 
 
-def test_owner_that_lacks_votes_never_counts_toward_the_majority() -> None:
+def test_owner_that_lost_paxos_state_never_counts_toward_the_majority() -> None:
     """Otherwise, a key stored only on the lost disk and the unreachable owner would be missed."""
     listing = ExactListing(OWNERS, b"e")
     pages = {A: page(b"k"), B: page(complete=False), C: None}
@@ -47,7 +47,7 @@ def test_owner_that_lacks_votes_never_counts_toward_the_majority() -> None:
     assert ExactListing(OWNERS, b"e", may_wait=False).on_pages(pages) == [TooFewOwners([B, C])]
 
 
-def test_exact_keys_are_lost_if_a_majority_lacks_votes() -> None:
+def test_listing_reports_data_loss_if_a_majority_lost_its_paxos_state() -> None:
     listing = ExactListing(OWNERS, b"e", may_wait=False)
     replacement = page(complete=False)
     assert listing.on_pages({A: page(b"k"), B: replacement, C: replacement}) == [
@@ -58,7 +58,7 @@ def test_exact_keys_are_lost_if_a_majority_lacks_votes() -> None:
     ]
 
 
-def test_listing_window_restarts_if_the_owners_change() -> None:
+def test_current_page_of_a_listing_is_read_again_if_the_owners_change() -> None:
     listing = ExactListing(OWNERS, b"e")
     effects = listing.on_pages({A: EpochMismatch(), B: page(b"k"), C: page(b"k")})
     assert effects == [FetchView([A], 0.0)]
@@ -68,7 +68,7 @@ def test_listing_window_restarts_if_the_owners_change() -> None:
     ]
 
 
-def test_listing_window_ends_at_the_lowest_last_key_of_all_pages() -> None:
+def test_merged_page_ends_at_the_lowest_last_key_of_the_owners_pages() -> None:
     listing = ExactListing(OWNERS, b"e")
     listed, *asks = listing.on_pages(
         {A: page(b"a", b"d", last=False), B: page(b"b", b"c", last=False), C: page(b"c", b"e")}
@@ -77,7 +77,7 @@ def test_listing_window_ends_at_the_lowest_last_key_of_all_pages() -> None:
     assert asks == [RequestPage(node, b"c", b"e") for node in OWNERS]
 
 
-def test_listing_is_empty_if_majority_does_not_support_exact_keys() -> None:
+def test_listing_is_empty_if_majority_does_not_support_linearizable_keys() -> None:
     old = Unsupported()
     assert ExactListing(OWNERS, b"e").on_pages({A: old, B: old, C: page(b"k")}) == []
     (listed,) = ExactListing(OWNERS, b"e").on_pages({A: old, B: page(b"k"), C: page(b"k")})

@@ -83,7 +83,7 @@ def test_scan_returns_each_key_once_with_its_merged_state() -> None:
     assert swept == ScanDone(frozenset())
 
 
-def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
+def test_partly_read_node_is_reported_missing_but_its_keys_are_returned() -> None:
     nodes = {node: {b"%d" % i: state(1) for i in range(9)} for node in (b"a", b"b", b"c", b"s")}
     nodes[b"c"][b"c only"] = state(9)
     asked: list[RequestPage] = []
@@ -279,7 +279,7 @@ def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
     assert {ask.node for ask in asked[3:]} == {b"b"}, "only the refusing node is asked again"
 
 
-def test_stand_in_that_refuses_once_is_asked_again() -> None:
+def test_fallback_replica_that_refuses_once_is_asked_again() -> None:
     answers: list[Page | EpochMismatch] = [EpochMismatch(), page({b"k": state(1)}, b"", 9)]
 
     def answer(ask: RequestPage) -> Page | EpochMismatch:

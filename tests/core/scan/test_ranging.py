@@ -129,7 +129,7 @@ def test_prefix_listing_asks_all_nodes_again_after_owners_change() -> None:
     ]
 
 
-def test_outdated_node_is_asked_again_alone_and_finally_given_up() -> None:
+def test_only_nodes_with_an_outdated_ring_are_retried_up_to_a_limit() -> None:
     asked: list[bytes] = []
 
     def answer(ask: RequestPage) -> Ranged | EpochMismatch:
@@ -166,7 +166,7 @@ def test_prefix_listing_does_not_wait_for_slow_nodes_once_r_owners_answer() -> N
     assert not ranging.has_quorum({**without_one, NODES[1]: page({}, RANGE, range(16))})
 
 
-def test_greatest_ballot_decides_whether_an_exact_key_exists() -> None:
+def test_greatest_ballot_decides_whether_a_linearizable_key_exists() -> None:
     marks = {
         NODES[0]: {b"gone": KeySummary(b"1", 4, 9), b"there": KeySummary(b"2", 7, 9)},
         NODES[1]: {b"gone": KeySummary(b"2", 0, 0), b"there": KeySummary(b"1", 0, 0)},
@@ -181,7 +181,9 @@ def test_greatest_ballot_decides_whether_an_exact_key_exists() -> None:
 
 
 @pytest.mark.parametrize("is_owner", [False, True])
-def test_exact_key_is_not_shown_if_only_nodes_without_votes_have_it(is_owner: bool) -> None:
+def test_linearizable_key_is_not_listed_if_only_nodes_that_cannot_vote_have_it(
+    is_owner: bool,
+) -> None:
     """The voting owners have deleted the key and have already dropped its tombstone."""
     partition = partition_of(b"gone", RING.partitions)
     owners = RING.owners(partition)
