@@ -232,7 +232,7 @@ class AsyncSharedValues:
     async def _refused(
         self, items: Mapping[Key, bytes | None], options: BatchOptions
     ) -> dict[Any, DynamoError]:
-        """Return the errors of those plain writes among `items` that `_check_plain` refuses."""
+        """Return an error for each plain write that would overwrite a shared set, dict or flag."""
         if self._opened.keys().isdisjoint(keys_bytes(list(items))):  # much quicker than the rest
             return {}
         keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]

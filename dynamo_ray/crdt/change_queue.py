@@ -46,7 +46,7 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Fail the change, unless the write that carries it will end soon or has no deadline."""
+        """Time out the change, unless it is in a write that ends soon or has no deadline."""
         if self.result.done():
             return
         if self.sent_until is None:
@@ -105,7 +105,7 @@ class ChangeQueue:
                 self._start(key, self._schedules[key].withdraw(change))
 
     def _ends_at(self, change: QueuedChange, since: float) -> float:
-        """Return when a change with the default time-out fails, if the cluster stays silent."""
+        """Return the loop time at which a queued change times out if no more replies arrive."""
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)
@@ -132,7 +132,7 @@ class ChangeQueue:
         self._finish(changes[0])
 
     async def _run(self, changes: list[QueuedChange]) -> None:
-        """Write those of the changes whose callers still wait, and give each its result."""
+        """Write the changes whose callers still wait as one batch, and give each its result."""
         now = runtime.monotonic()
         for change in changes:
             if now >= change.deadline:

@@ -47,7 +47,7 @@ def _check_count(added: Sized) -> None:
 
 
 def items_to_match(iterable: Iterable[Any]) -> set[Any]:
-    """Return the items that a set is compared with, which may be of any type and number."""
+    """Collect the operand of a set comparison or removal, without validating its items."""
     return set(read_distinct(iterable, MEMBER_BYTES))
 
 

@@ -119,7 +119,7 @@ class CrdtKey(NamedTuple):
         return await self.client._changes.apply(self, edit, size if edit.adds else 0)
 
     async def write(self, edit: Edit, budget: TimeBudget) -> Collection[Entry]:
-        """Make the requests of an edit whose turn has come in the client's queue of changes."""
+        """Send an edit's requests now, bypassing the queue. Return the entries that it removed."""
         return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
@@ -218,20 +218,20 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return this change's additions. Its notices count as seen, to keep the ranges gapless."""
+        """Return this change's additions as a CRDT state, with its own notices marked as seen."""
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
     async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Return the latest read, and whether this client, not another, should compact it."""
+        """Return the key's latest read, and whether this client should merge its siblings."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
         return await self._announce_compaction(found)
 
     async def _announce_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Announce a compaction unless another client has. Return a read, and True if first."""
+        """Try to become the one client that compacts the key. Return (latest read, success)."""
         if policy.first_notice(state_of(found)) is not None:
             return found, False
         try:
@@ -296,7 +296,7 @@ class _Change:
         ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
 
     async def _renew_together(self, first: Found) -> Collection[Entry]:
-        """Change a large value with a lifetime, which only one client at a time should rewrite."""
+        """Change a large value with a TTL. One of the concurrent writers renews the TTL for all."""
         self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
         if may_compact:

@@ -1,1 +1,1 @@
-"""`exact.first_seen`: sets that deduplicate a stream, stored in exact keys."""
+"""`exact.first_seen`: sets that deduplicate a stream, stored in linearizable keys."""

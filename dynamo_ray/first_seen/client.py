@@ -137,7 +137,7 @@ def _digest(key: Any) -> bytes:
 
 
 class Unfinished:
-    """The caller ids of recently failed calls, so that a retry gets the keys that they added."""
+    """The ids of recently failed calls. A retry reuses the id, so its keys still count as new."""
 
     def __init__(self) -> None:
         self._callers: dict[object, list[bytes]] = {}  # several equal calls may have failed

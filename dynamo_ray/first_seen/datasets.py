@@ -91,7 +91,7 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
 
 
 def unseen_rows(rows: pa.Table, arguments: ConnectArguments, call: PreparedCall) -> pa.Table:
-    """Keep the rows whose keys belong to `call`, which adds those that are new."""
+    """Add the rows' keys to the set, and keep the rows whose keys `call` was the first to add."""
     flags = asyncio.run(_add_keys(arguments, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 

@@ -41,7 +41,7 @@ class TaskRun(NamedTuple):
 
 
 def current_run() -> TaskRun | None:
-    """Return the current run of a Ray task, or None outside a task. Warns if that is not enough."""
+    """Return the current Ray task attempt, if any. Warns if a retry could not be recognised."""
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
     run = None
@@ -80,7 +80,7 @@ def _tell_driver_once(worker: Any, text: str, _period: int) -> None:
 
 
 def _doubt(context: Any) -> str | None:
-    """Return why the id of the current task may change although its work is a repetition."""
+    """Return why Ray might repeat this task's work under a new task id, or None."""
     if context.get_task_function_name().startswith("ray.data."):
         return IN_RAY_DATA
     if forks.has_inherited_ray():

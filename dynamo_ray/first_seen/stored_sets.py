@@ -1,4 +1,4 @@
-"""Creates, checks and deletes the exact keys of a `first_seen` set (first_seen/logic/keys.py).
+"""Creates, checks and deletes the stored keys of a `first_seen` set (first_seen/logic/keys.py).
 
 The order of the steps lets damage be told from work in progress. A new log gets its first segment
 and its checksum record before the id names it. Forgetting marks the log as void, then deletes the
@@ -77,7 +77,7 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Go on with what is left of a log, if an operator has rolled it back. Return whether so.
+        """Reset the log's checksum if a restore has truncated the log. Return True if so.
 
         A backup is no snapshot, so it can hold a checksum record without the segments just before
         it. Only a restore and `accept-loss` make the id's version jump.
@@ -115,7 +115,7 @@ class StoredSet:
                 await self._delete_log(log)
 
     async def _is_damaged(self, id_: ExactFound) -> bool:
-        """Return whether the id was deleted or replaced. The coordinator checks the log itself."""
+        """Return whether the key that points to the set's log was wrongly deleted or changed."""
         if id_.value is not None:
             log = self.log_of(id_)
             if not keys.is_id(id_.value):
@@ -175,7 +175,7 @@ class StoredSet:
         await self._exact.delete(log + VOID)
 
     async def _each_log(self) -> AsyncIterator[bytes]:
-        """Yield the prefix of each log of this name."""
+        """Yield the key prefix of each stored log of this set, current or obsolete."""
         after = None
         while listed := await self._list(self._logs, after, 1):
             id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")

@@ -30,12 +30,12 @@ _activities: WeakValueDictionary[tuple[int, bytes], Activity] = WeakValueDiction
 
 
 def id_for_now() -> str:
-    """Return an id between those of the checkpoints that this process makes before and after."""
+    """Return a fresh checkpoint id for use as a timestamp, since these ids sort by time."""
     return empty_checkpoint()["id"]
 
 
 class Activity:
-    """The writes to one thread, through any checkpointer. It exists while one of its runs does."""
+    """This process's pending writes to one LangGraph thread, across all checkpointers."""
 
     def __init__(self) -> None:
         self.latest_run = ""  # the id of the graph's run that began last
@@ -81,7 +81,7 @@ class Activity:
             connection.run(self._settle(connection.sleep, lambda: set(self._writes)))
 
     async def asettle(self) -> None:
-        """Wait for those writes, and for the end of a turn whose block was cancelled."""
+        """Wait for the thread's pending writes, and for any `saver.turn` lock being released."""
         loop = asyncio.get_running_loop()
         if turns := [task for task in list(self._turns) if task.get_loop() is loop]:
             await asyncio.wait(turns)

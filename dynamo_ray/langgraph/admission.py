@@ -49,7 +49,7 @@ class Refusal(Enum):
 
 
 class Position(NamedTuple):
-    """The state of a thread as far as it matters to a run. A prune does not change it."""
+    """The fields of a thread by which a run detects other writers. Pruning leaves them equal."""
 
     value_area: str
     epoch: int
@@ -88,7 +88,7 @@ def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) 
 
 
 def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
-    """Return whether the head shows that a checkpoint is not the latest of its namespace."""
+    """Return whether the thread's head record has a later checkpoint in the same namespace."""
     return any(
         isinstance(one, CheckpointEntry)
         and (one.namespace, one.is_unordered) == (checkpoint.namespace, False)
@@ -98,14 +98,14 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
 
 
 def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
-    """Make the run the thread's only writer. This cancels a prune or copy, which may have died."""
+    """Return the head record with this run as sole writer. It cancels a pending prune or copy."""
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
     )
 
 
 def end_epoch(head: Head) -> Head:
-    """Refuse the current run from now on, and all runs that have read the thread so far."""
+    """Return a head record that fences off the current writer and all runs that have read it."""
     ended = head.ended
     if head.writer and head.has_large_values:
         ended = (*ended, (head.epoch, head.value_count))
@@ -113,7 +113,7 @@ def end_epoch(head: Head) -> Head:
 
 
 def effective_writes(writes: Iterable[Write]) -> list[Write]:
-    """Return those of a checkpoint's writes that count, in the order in which they are applied.
+    """Deduplicate a checkpoint's pending writes, and sort them in the order of application.
 
     `writes` are in the order of the log. The first write to a slot stays, except in the special
     channels, where the last one does.
@@ -131,7 +131,7 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 
 
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the run that answered an interrupt has not finished with that answer.
+    """Return whether the run that resumed an interrupt with `answer` may still be using it.
 
     A run has finished with its answer when a task has interrupted again or failed. A run's writes
     may be stored in any order, so this compares epochs.
@@ -141,7 +141,7 @@ def is_open(answer: Write, writes: Sequence[Write]) -> bool:
 
 
 def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
-    """Return whether anything but callers' input was stored since an interrupt was first answered.
+    """Return whether a graph has stored any progress since its interrupt was first resumed.
 
     `entries` are the writes of the latest checkpoint, which was interrupted in the epoch `asked`.
     """
@@ -150,10 +150,10 @@ def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int
 
 
 def last_stop(writes: Iterable[Write]) -> int:
-    """Return the last epoch in which a task interrupted or failed, or 0."""
+    """Return the number (epoch) of the last run in which a task interrupted or failed, or 0."""
     return max((one.epoch for one in writes if one.channel in (INTERRUPT, ERROR)), default=0)
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether a later run has asked a question that this answer was not meant for."""
+    """Return whether a later run raised a new interrupt, which this resume value was not for."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

@@ -21,7 +21,7 @@ Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 
 
 class OpenAnswer:
-    """The answer of a run that had not finished when this run read the thread.
+    """An interrupt's resume value, stored by another run that had not finished using it.
 
     It `is_binding` if that run has stored work that rests on it, and may still be alive.
     """
@@ -40,7 +40,7 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record all answers that a task has had. Return why the run must not store them."""
+        """Record a task's resume values. Return a refusal if they conflict with another run's."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

@@ -36,7 +36,7 @@ _started: ContextVar[Chain | None] = ContextVar("dynamo_ray_chain", default=None
 
 
 class Watcher(BaseCallbackHandler):
-    """Notes each chain in the context that starts it, which its body then inherits."""
+    """A LangChain callback that tracks the running graphs and nodes in context variables."""
 
     run_inline = True
     ignore_llm = ignore_chat_model = ignore_agent = ignore_retriever = True
@@ -93,7 +93,7 @@ def _graph_with_id(run_id: UUID | None) -> Chain | None:
 
 
 def _graph_of_task(metadata: dict[str, Any]) -> Chain | None:
-    """Return the graph that started a chain, if that is a task, which may outlive its caller."""
+    """Return the graph that owns a starting `@task` call, or None for any other runnable."""
     path = metadata.get(PATH)
     if not isinstance(path, tuple) or path[-1:] != (True,):
         return None

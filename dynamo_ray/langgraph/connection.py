@@ -1,4 +1,4 @@
-"""An asynchronous interface to the exact keys of both kinds of client, with retries.
+"""One asynchronous interface, with retries, to the linearizable keys of a Client or AsyncClient.
 
 The checkpointer and the store are written once, as coroutines over an `ExactConnection`. With a
 blocking client these coroutines never suspend, so they run in any thread without an event loop.
@@ -47,7 +47,7 @@ def new_backoff() -> Backoff:
 
 
 class ExactConnection(ABC):
-    """The exact keys of a client. Requests are repeated after errors that may pass.
+    """Access to a client's linearizable keys, which retries requests after temporary errors.
 
     A conditional write that reports a conflict may therefore have succeeded in an earlier attempt.
     Callers read the key to find out.
@@ -95,7 +95,7 @@ class ExactConnection(ABC):
         ttl_s: float | None,
         versions: Mapping[bytes, int] | None = None,
     ) -> set[bytes]:
-        """Write the items, if given only at these versions. Return the keys that were written."""
+        """Write the items, conditionally if `versions` is given. Return the keys written."""
 
         def put(some: list[bytes]) -> Awaitable[Any]:
             conditions = None if versions is None else {key: versions[key] for key in some}
@@ -107,7 +107,7 @@ class ExactConnection(ABC):
     async def renew_many(
         self, keys: Iterable[bytes], ttl_s: float, versions: Mapping[bytes, int] | None = None
     ) -> None:
-        """Give a new lifetime to those keys that still exist, if given only at these versions."""
+        """Reset the TTL of the keys that still exist, conditionally if `versions` is given."""
 
         def renew(some: list[bytes]) -> Awaitable[Any]:
             conditions = None if versions is None else {key: versions[key] for key in some}
@@ -172,7 +172,7 @@ class ExactConnection(ABC):
 
     @abstractmethod
     async def arun(self, work: Work[T], is_slow: bool = False) -> T:
-        """Run such a coroutine for an asynchronous caller. It finishes even if that is cancelled.
+        """Run `work` for an asynchronous caller. It finishes even if the caller is cancelled.
 
         Work that `is_slow` may wait for other callers, so it must not use up their threads.
         """
@@ -191,7 +191,7 @@ class ExactConnection(ABC):
 
     @abstractmethod
     async def release(self, lock: LockDriver) -> None:
-        """Free that lock, or end the wait for it."""
+        """Release a cluster-wide lock, or stop waiting for it."""
 
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...

@@ -18,13 +18,13 @@ class ThreadMovedOnError(ThreadConflictError):
 
 
 class ThreadBusyError(ThreadConflictError):
-    """Another program holds the thread's turn, or changes the thread without a pause."""
+    """Another program has locked the thread with `saver.turn`, or keeps changing it."""
 
     retryable = True
 
 
 class TurnLostError(ThreadConflictError):
-    """A run was refused because the turn in which it began is no longer held."""
+    """A run was refused because the `saver.turn` lock under which it began is no longer held."""
 
 
 class UnreadableDataError(DynamoError):

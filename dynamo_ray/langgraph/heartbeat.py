@@ -16,7 +16,7 @@ INTERVAL_S, TIMEOUT_S = 1.0, 3.0
 
 
 def start(thread: Thread, run_id: str, is_working: Callable[[], bool]) -> Callable[[], object]:
-    """Write the run's key at intervals while `is_working`. Return a function that stops this."""
+    """Write a heartbeat key periodically while `is_working`. Return a function to stop that."""
 
     async def beat() -> None:
         if not is_working():

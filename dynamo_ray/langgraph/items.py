@@ -1,4 +1,4 @@
-"""The store's items in exact keys. An item is one key, and a very large value has pieces besides.
+"""Stores each LangGraph item in one linearizable key, and a very large value in extra pieces.
 
 Pieces never change, and count only once the item refers to them. Their name begins with the version
 of the item that they are to replace, which tells abandoned pieces from those of a put in progress.
@@ -65,7 +65,7 @@ class Items:
         self._connection = connection
 
     async def locate(self, whole: bytes) -> bytes:
-        """Return the key under which an item is kept: its whole key, if the cluster allows it."""
+        """Return an item's storage key: `whole`, or a hashed form if that is too long."""
         if len(whole) <= layout.LONGEST_KEY:
             return whole
         short = layout.shortened(whole)
@@ -118,7 +118,7 @@ class Items:
                 await self._collect_garbage(key, item.pieces)
 
     async def refresh(self, items: Iterable[Stored]) -> None:
-        """Renew the items that would otherwise expire within their lifetime from now."""
+        """Extend the expiry of the items that have less than their full TTL left."""
         by_lifetime: dict[float, dict[bytes, int]] = {}
         for item in items:
             ttl_s = item.fields["ttl_s"]
@@ -150,7 +150,7 @@ class Items:
         return item
 
     async def _collect_garbage(self, key: bytes, ours: list[bytes]) -> None:
-        """Delete an item's pieces that are not in use, and that no put can still commit."""
+        """Delete a large item's value chunks that are unused and that no put can still commit."""
         listed = await self._connection.keys(layout.item_pieces(key))
         item = (await self.read_without_values([key])).get(key)
         # Version 0, that of a missing item, is the only one that can return.
@@ -176,7 +176,7 @@ def _decode(key: bytes, found: ExactFound) -> Stored:
 
 
 def _encode(key: bytes, op: PutOp, old: Stored | None) -> tuple[bytes, dict[bytes, bytes]]:
-    """Return the value of an item's key, and its pieces by key."""
+    """Encode an item. Return its record, and the chunks of a large value by key."""
     now = datetime.fromtimestamp(runtime.wall_s(), UTC).isoformat()
     fields = {
         "format": FORMAT,

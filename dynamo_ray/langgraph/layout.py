@@ -1,4 +1,4 @@
-"""The names of the exact keys that hold threads and items. They are part of the stored format."""
+"""The names of the keys that hold LangGraph threads and items: part of the stored format."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 
 
 class Page(NamedTuple):
-    """The summary of a page of checkpoints that its key encodes. A page has one namespace.
+    """The metadata in the key of a page, which is a batch of one namespace's older checkpoints.
 
     Keys sort newest first. Each also bounds all earlier pages, so a reader can stop listing early.
     """
@@ -33,7 +33,7 @@ class Page(NamedTuple):
 
 
 class ThreadKeys:
-    """The keys of one thread."""
+    """Builds the names of the keys that store one LangGraph thread."""
 
     def __init__(self, prefix: str, thread_id: str) -> None:
         start, name = escape(prefix), shorten(thread_id)
@@ -52,12 +52,12 @@ class ThreadKeys:
         return b"%b%b/renewed" % (self.data, area.encode())
 
     def pages(self, area: str, namespace: str | None = None) -> bytes:
-        """Return the prefix of the pages of a namespace, or of all namespaces."""
+        """Return the key prefix of the older checkpoints of one namespace, or of all."""
         start = b"%b%b/page/" % (self.data, area.encode())
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the key of a page. `so_far` summarises it together with all earlier pages."""
+        """Return the key for a batch of older checkpoints. `so_far` covers it and earlier ones."""
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
         )
@@ -96,7 +96,7 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Return the epoch and the number of the large value to which a piece belongs."""
+    """Parse the key of a large value's chunk into (writing run's epoch, value number)."""
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 
@@ -119,7 +119,7 @@ def shortened(whole: bytes) -> bytes:
 
 
 def item_pieces(key: bytes) -> bytes:
-    """Return the prefix of the pieces of the item with this key."""
+    """Return the key prefix of the value chunks of the large item stored at `key`."""
     return b"%b/piece/%b/" % (key.partition(b"/")[0], hashlib.sha256(key).hexdigest().encode())
 
 
@@ -132,7 +132,7 @@ def version_of_piece(piece: bytes) -> int:
 
 
 def namespace_of_item(key: bytes) -> tuple[str, ...]:
-    """Return the namespace that an item's key names, unless that has a HASH_TAG."""
+    """Parse the namespace from an item's key, which must not have been shortened by hashing."""
     labels = key.split(b"/")[2:-1]
     return tuple(unquote_to_bytes(label).decode("utf-8", "surrogatepass") for label in labels)
 

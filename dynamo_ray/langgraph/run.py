@@ -94,7 +94,7 @@ class GraphRun:
         return self
 
     def follow(self, previous: GraphRun) -> None:
-        """Adopt a direct caller's previous read: `update_state` may read twice before it writes."""
+        """Inherit the last read of `previous`, as `update_state` may read twice before writing."""
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
@@ -107,7 +107,7 @@ class GraphRun:
 
     @property
     def is_working(self) -> bool:
-        """Whether its graph is running, and has not been refused."""
+        """Whether this run's graph is still running, and none of its writes has failed."""
         return self._graph is not None and self._graph.is_running and self._failure is None
 
     def knows_to_be_over(self, run_id: str) -> bool:
@@ -122,14 +122,14 @@ class GraphRun:
         return is_done or driver in (None, self._driver()) or run_id == self._predecessor
 
     def has_seen(self, namespace: str, checkpoint_id: str | None) -> bool:
-        """Return whether the run has read or put a checkpoint, or for None has found none."""
+        """Return whether the run read or put the checkpoint, or (for None) read and found none."""
         name = namespace, checkpoint_id
         return name in self._known or name in self._last_reads
 
     def has_made(
         self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
     ) -> bool:
-        """Return whether a checkpoint is the run's new one, and not imported or put again."""
+        """Return whether this run created the checkpoint, rather than importing or rewriting it."""
         if (namespace, checkpoint_id) in self._known:
             return False
         is_child = parent is not None and (namespace, parent) in self._last_reads
@@ -138,7 +138,7 @@ class GraphRun:
         return is_related and self._began < checkpoint_id < id_for_now()
 
     def observe(self, state: State, namespace: str, checkpoint: CheckpointEntry | None) -> None:
-        """Record what the run has read. Its first read is the one that it must continue."""
+        """Record a read. The run's first read is the baseline for detecting other writers."""
         checkpoint_id = None if checkpoint is None else checkpoint.id
         with self._mutex:
             if self._state is None:
@@ -167,7 +167,7 @@ class GraphRun:
         return channels.only(same if checkpoint_id == parent else ())
 
     async def check_turn(self, head: Head) -> None:
-        """Raise an error if the run's turn is over, or if the thread is held by another."""
+        """Raise an error if the run has lost its `saver.turn` lock, or another caller holds it."""
         if self._turn is not None:
             self._turn.check()
             # A head that has expired or was replaced has no token, but the lease still counts.
@@ -181,7 +181,7 @@ class GraphRun:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Make all further writes fail. A rival's answer counts only while that rival is alive."""
+        """Fail the run's later writes; for a resume conflict, only if the other run is alive."""
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
                 self._yields_to_rival = True
@@ -322,7 +322,7 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Mark the first new checkpoint as in order if it belongs at the end of the log."""
+        """Clear the first entry's `is_unordered` flag if it is the thread's newest checkpoint."""
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts
@@ -358,7 +358,7 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether a direct caller's entries mean the same whatever was written meanwhile.
+        """Return whether entries written outside a graph stay valid despite concurrent writes.
 
         That holds for writes, for a fork of what was already old, and for a checkpoint that is put
         again, unless another caller has put it again too.

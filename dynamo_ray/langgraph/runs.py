@@ -98,7 +98,7 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the runs that may continue a read, the likeliest first.
+        """Return the runs that may later write on the basis of this read, the likeliest first.
 
         Call it in the caller's context, like the other methods.
         """
@@ -187,7 +187,7 @@ def is_nested(configurable: Configurable) -> bool:
 
 
 def is_direct(config: RunnableConfig) -> bool:
-    """Return whether a call comes from the program itself. LangGraph completes its configs."""
+    """Return whether user code, not LangGraph, made the call: LangGraph adds `recursion_limit`."""
     return "recursion_limit" not in config
 
 

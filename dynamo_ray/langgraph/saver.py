@@ -1,4 +1,4 @@
-"""LangGraph's checkpointer interface. Each operation is a coroutine with two entry points."""
+"""LangGraph's checkpointer interface. Sync and async methods share one coroutine each."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from dynamo_ray.langgraph.turn import Turn
 
 
 class DynamoRaySaver(BaseCheckpointSaver[Any]):
-    """A LangGraph checkpointer that keeps threads in exact keys.
+    """A LangGraph checkpointer that keeps threads in exact (linearizable) keys.
 
     Of two runs that continue a thread at the same time, the second to write is refused with
     ThreadMovedOnError. Both kinds of client serve synchronous and asynchronous graphs.
@@ -90,7 +90,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         return Turn(self._threads.named(thread_id), ttl_s, wait_s)
 
     def get_next_version(self, current: int | float | str | None, channel: None) -> Any:
-        """Count a channel's versions from 1, or continue the text that other checkpointers use."""
+        """Return a channel's next version: an int, or a padded string if `current` is a string."""
         if isinstance(current, str):
             return f"{int(current.partition('.')[0]) + 1:032}"
         return 1 if current is None else current + 1
@@ -141,7 +141,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Track how the run uses another run's answer to an interrupt, or hide that answer."""
+        """Hide another run's stale resume value, or track one still in use to detect conflicts."""
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:
@@ -275,7 +275,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> tuple[GraphRun, Work[RunnableConfig]]:
-        """Serialize a checkpoint before a node can change its values. Return how to store it."""
+        """Serialize a checkpoint before nodes mutate it. Return its run and a storing coroutine."""
         thread, namespace, parent = self._address(config)
         run = self._runs.for_writing(thread, config, namespace, parent, checkpoint["id"])
         invocation = self._runs.invocation(thread, config)

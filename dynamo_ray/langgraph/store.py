@@ -37,7 +37,7 @@ NO_SEMANTIC_SEARCH = (
 
 
 class DynamoRayStore(BaseStore):
-    """A LangGraph store that keeps items in exact keys, with either kind of client.
+    """A LangGraph store on exact (linearizable) keys, for a Client or an AsyncClient.
 
     All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
     with a filter reads at most `max_scanned` items. There is no semantic search: a query is
@@ -161,7 +161,7 @@ class DynamoRayStore(BaseStore):
         return matches[op.offset : end]
 
     async def _list_namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
-        """List namespaces from the keys, skipping most items of the large ones."""
+        """List namespaces by scanning item keys, skipping ahead within large namespaces."""
         end, conditions = _end_of_page(op), op.match_conditions or ()
         prefix = layout.items_prefix(self._prefix, matching.fixed_prefix(conditions))
         found: set[tuple[str, ...]] = set()

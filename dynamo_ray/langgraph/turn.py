@@ -133,7 +133,7 @@ class Turn:
         raise ThreadBusyError(self._thread.id, BUSY)
 
     async def _fence(self) -> None:
-        """Put the token into the head, and thereby refuse all runs that began before."""
+        """Write this lock's fencing token to the thread, so that earlier runs cannot commit."""
         state, attempts = await self._thread.read(), Attempts(self._thread)
         while state.head.turn != self.token:
             await attempts.next()
@@ -167,7 +167,7 @@ class Turn:
 
 
 def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None:
-    """Return the turn on this thread within which the caller runs, or that its config names."""
+    """Return the `saver.turn` lock on this thread from the caller's config or context, if any."""
     for turn in (configurable.get("turn"), *_entered.get()):
         if isinstance(turn, Turn) and turn._thread.keys.turn == thread.keys.turn:
             if not turn._is_over:
@@ -181,7 +181,7 @@ def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None
 
 
 def busy(thread: Thread) -> ThreadBusyError:
-    """Return the error for a run outside the turn that holds the thread."""
+    """Return the error for a run on a thread that another caller has locked with `saver.turn`."""
     turn = _held.get(_name(thread))
     if turn is None or turn._is_left:
         return ThreadBusyError(thread.id, BUSY)

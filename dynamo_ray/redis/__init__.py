@@ -1,4 +1,4 @@
-"""A server for Redis clients, which runs in a coordinator and stores its data in exact keys.
+"""A server for Redis clients, which runs in a coordinator and stores data in linearizable keys.
 
     listener ─► connection ─► pipeline ─► dispatch ─► commands ─► store ─► logic/ ─► coordinator
 

@@ -85,7 +85,7 @@ class RedisConnection(asyncio.Protocol):
         self._release()
 
     def leave(self, finishes_input: bool) -> None:
-        """Close the connection once the commands in flight, or all that have come, are answered."""
+        """Close after answering the running commands, or if `finishes_input` all received ones."""
         self._is_leaving, self._drops_input = True, not finishes_input
         self.advance()
 
@@ -217,7 +217,7 @@ class RedisConnection(asyncio.Protocol):
     # ---- output and memory
 
     def send(self, reply: Reply) -> int:
-        """Queue a reply, and return its size."""
+        """Queue a reply, and return its size in bytes."""
         session = self.session
         if self._is_closed:
             return 0

@@ -50,7 +50,7 @@ class Parser:
         self._words: list[bytes] = []
         self._left = 0
         self.command_bytes = 0
-        """The memory of the incomplete command, or else of the last one."""
+        """The size in bytes of the command being parsed, or else of the last one."""
         self._skip = 0  # the remaining bytes of a word of a command that is too large
 
     @property
@@ -59,7 +59,7 @@ class Parser:
 
     @property
     def held_bytes(self) -> int:
-        """The memory that the parser uses, including the words of an incomplete command."""
+        """The bytes that the parser holds, including the arguments of an incomplete command."""
         return len(self._data) + len(self._more) + (self.command_bytes if self._words else 0)
 
     @property

@@ -39,7 +39,7 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 class Output(Protocol):
     def send(self, reply: Reply) -> int:
-        """Queue a reply, and return its size."""
+        """Queue a reply, and return its size in bytes."""
 
     def advance(self) -> None:
         """Send the queued replies, and begin further commands."""

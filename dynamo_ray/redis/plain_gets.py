@@ -40,7 +40,7 @@ def keys_of_gets(data: bytes) -> list[bytes] | None:
 
 
 class PlainGets:
-    """Reads the keys of all connections that are ready in one iteration of the loop together."""
+    """Batches the GETs that all connections send in one event-loop iteration into one request."""
 
     def __init__(self, ask: Ask, timeout_s: float) -> None:
         self._ask = ask

@@ -109,7 +109,7 @@ class RedisServer:
             max(self._buffered, key=self._eviction_rank).abort("memory", OUT_OF_BUFFERS)
 
     def _eviction_rank(self, connection: OpenConnection) -> tuple[bool, int]:
-        """Rank connections without a password first, and then those that buffer most."""
+        """Return the priority for closing: unauthenticated first, then by buffered bytes."""
         return not connection.session.is_authenticated, self._buffered[connection]
 
     def on_tick(self, now: float) -> None:

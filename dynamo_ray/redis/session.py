@@ -80,7 +80,7 @@ class Session:
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
 
     def mute(self, mode: bytes) -> None:
-        """Apply CLIENT REPLY. The count includes the reply to that command."""
+        """Apply CLIENT REPLY ON, OFF or SKIP. SKIP mutes its own reply and the next one."""
         if mode != b"SKIP" or self.muted_replies < math.inf:
             self.muted_replies = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}[mode]
 

@@ -1,4 +1,4 @@
-"""Runs the steps of Redis commands on the cluster's exact keys, through the local coordinator."""
+"""Runs Redis commands on the cluster's linearizable keys, through the local coordinator."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Store:
     def run(
         self, steps: Sequence[Step], budget: Budget, timeout_s: float, on_replies: OnReplies
     ) -> None:
-        """Run steps, and call `on_replies` later. Only steps on the same key are ordered."""
+        """Start single-key commands, then call `on_replies`. Only those on one key keep order."""
         if len(steps) == 1:
             self.add_job(Job(steps, budget, on_replies, runtime.monotonic() + timeout_s))
         elif steps:
@@ -69,7 +69,7 @@ class Store:
             self._loop.call_soon(on_replies, [])
 
     async def results(self, steps: Sequence[Step]) -> list[Reply]:
-        """Run steps and return their replies. Raises the first error among them."""
+        """Run single-key commands and return their replies. Raises the first error among them."""
         budget = Budget(self.budgets)
         future: asyncio.Future[list[Reply]] = self._loop.create_future()
 
@@ -110,7 +110,7 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """Return whether steps have failed only after a long wait for the cluster."""
+        """Return whether any reply is a cluster error that came only after a long wait."""
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 
@@ -196,7 +196,7 @@ def _key_if_own(cell: Cell, words: Words) -> bytes | None:
 
 
 class _Batch:
-    """Steps on any keys: one job per key, a limited number of them at a time."""
+    """Runs the commands of a multi-key request, grouped by key, KEYS_AT_ONCE keys at a time."""
 
     def __init__(
         self,

@@ -58,12 +58,12 @@ def test_forbidden_layers_are_not_reachable_even_indirectly() -> None:
     assert EXTERNAL["ray"] == {"actors"}
 
 
-def test_core_reaches_no_add_on() -> None:
+def test_core_imports_no_add_on_package_even_indirectly() -> None:
     for layer in PURE - {"add_ons"}:
         assert not any(map(add_on_of, reach(layer))), layer
 
 
-def test_registration_files_exist_and_are_named_add_ons() -> None:
+def test_files_that_may_import_add_ons_exist_and_are_named_add_ons() -> None:
     for path in REGISTRATIONS.keys() - {"dynamo_ray/__init__.py"}:
         assert (ROOT / path).exists() and "add_ons" in Path(path).with_suffix("").parts
 
@@ -77,7 +77,7 @@ def test_no_modules_import_each_other() -> None:
     "back",
     ["import cli.a", "if TYPE_CHECKING:\n    from .a import A", "def f():\n    from . import a"],
 )
-def test_import_cycle_is_found(back: str) -> None:
+def test_cycle_detector_finds_an_example_import_cycle(back: str) -> None:
     chain = [Module("cli/a.py", "from . import b"), Module("cli/b.py", "from .c import C")]
     assert set(import_cycle([*chain, Module("cli/c.py", back)])) == {"cli.a", "cli.b", "cli.c"}
     assert not import_cycle([*chain, Module("cli/c.py", "")])

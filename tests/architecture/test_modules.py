@@ -238,7 +238,7 @@ RULES: list[Rule] = [
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_every_file_follows_rule(rule: Rule) -> None:
+def test_every_source_file_passes_each_architecture_check(rule: Rule) -> None:
     wrong = [f"{m.path}:{line}: {text}" for m in all_modules() for line, text in rule(m)]
     assert not wrong, "\n" + "\n".join(wrong)
 
@@ -343,12 +343,14 @@ def _complaints(rule: Rule, path: str, source: str) -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize(("rule", "path", "source"), BREAKS)
-def test_rule_reports_violation(rule: Rule, path: str, source: str) -> None:
+def test_architecture_check_reports_its_example_of_bad_code(
+    rule: Rule, path: str, source: str
+) -> None:
     assert _complaints(rule, path, source)
 
 
 @pytest.mark.parametrize(("rule", "path", "source"), KEEPS)
-def test_rule_accepts_valid_code(rule: Rule, path: str, source: str) -> None:
+def test_architecture_check_accepts_valid_code(rule: Rule, path: str, source: str) -> None:
     assert _complaints(rule, path, source) == []
 
 
@@ -357,5 +359,5 @@ def test_module_without_docstring_is_reported() -> None:
     assert list(module_has_docstring(Module(CLI, "")))
 
 
-def test_every_rule_has_violation_example() -> None:
+def test_every_architecture_check_has_an_example_of_bad_code() -> None:
     assert {rule for rule, _, _ in BREAKS} | {module_has_docstring} == set(RULES)

@@ -58,7 +58,7 @@ def test_checked_files_include_product_and_tests() -> None:
     }
 
 
-def test_cited_rules_are_documented() -> None:
+def test_invariants_cited_in_the_code_are_documented() -> None:
     """Every rule that the code cites is cited by name and defined in invariants.md."""
     written = set(
         re.findall(

@@ -74,7 +74,7 @@ async def test_changes_take_effect_in_the_order_of_their_calls(cluster, client):
 
 
 @on_cluster()
-async def test_each_caller_gets_its_own_result(cluster, client):
+async def test_each_caller_of_a_batched_change_gets_its_own_result(cluster, client):
     user = client.shared_dict("user")
     await user.update(name="Ada", city="Paris")
     pops = [user.pop(field, None) for field in ("first", "name", "name", "age")]
@@ -141,7 +141,9 @@ async def test_batch_goes_on_until_its_last_caller_is_cancelled(cluster, client,
 
 
 @on_cluster()
-async def test_each_caller_has_its_own_timeout_and_a_truthful_error(cluster, client, monkeypatch):
+async def test_batched_change_times_out_separately_and_says_whether_it_may_be_applied(
+    cluster, client, monkeypatch
+):
     delay(monkeypatch, "put", 1)  # so the first change ends after 2 s, and the batch after 4 s
     carts = [client.with_options(timeout_s=s).shared_set("cart") for s in (9, 1, 3, 9)]
     tasks = await started(*(cart.add(at) for at, cart in enumerate(carts)))
@@ -204,7 +206,9 @@ async def test_waiting_changes_fail_together_if_no_member_answers(cluster, clien
 
 @pytest.mark.extended
 @on_cluster()
-async def test_changes_wait_as_long_as_earlier_ones_succeed(cluster, client, monkeypatch):
+async def test_queued_changes_do_not_time_out_while_earlier_changes_succeed(
+    cluster, client, monkeypatch
+):
     delay(monkeypatch, "put", 0.5)
     for copy in (lambda: client, lambda: recording(client)[0]):
         flags = [copy().shared_flag("flag") for _ in range(20)]
@@ -215,7 +219,9 @@ async def test_changes_wait_as_long_as_earlier_ones_succeed(cluster, client, mon
 
 @pytest.mark.extended
 @on_cluster()
-async def test_changes_wait_as_long_as_other_requests_are_answered(cluster, client, monkeypatch):
+async def test_queued_changes_do_not_time_out_while_other_requests_are_answered(
+    cluster, client, monkeypatch
+):
     delay(monkeypatch, "put", 3)
     tasks = await started(*map(client.shared_set("cart").add, range(2)))
     for _ in range(7):

@@ -67,7 +67,7 @@ def test_combined_edit_has_the_effect_and_results_of_its_parts_in_order(before, 
 
 @pytest.mark.extended
 @given(st.lists(st.builds(Change, EDITS, st.integers(0, 1)), max_size=12), st.randoms())
-def test_batches_have_the_effect_of_the_order_of_arrival_however_they_end(changes, rng):
+def test_batches_finishing_in_any_order_act_like_the_changes_in_arrival_order(changes, rng):
     schedule, running, held, in_order = Schedule(max_bytes=3), [], set(), set()
 
     def finish_one():
@@ -109,7 +109,7 @@ def test_change_above_the_size_limit_is_a_batch_of_its_own():
 
 @pytest.mark.parametrize("order", [list, reversed])
 @pytest.mark.parametrize("removals", [1, 300])
-def test_withdrawing_a_change_does_not_look_at_all_the_others(order, removals):
+def test_cancelling_a_queued_change_does_not_scan_the_whole_queue(order, removals):
     steps = 0
 
     class Counted(Change):
@@ -130,7 +130,7 @@ def test_withdrawing_a_change_does_not_look_at_all_the_others(order, removals):
 
 
 @pytest.mark.parametrize("blocked", [0, 500, 999])
-def test_withdrawing_a_change_does_not_look_at_all_items_of_a_blocked_one(blocked):
+def test_cancelling_a_queued_change_does_not_rescan_the_items_of_a_blocked_change(blocked):
     hashes = 0
 
     class Counted(int):

@@ -50,7 +50,7 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_reserved_dot_is_the_puts_own_and_never_a_duplicate_marker(written, dot):
+def test_entry_ids_come_from_the_puts_own_dot_and_not_from_a_duplicate_marker(written, dot):
     assert reserved_dot(written) == dot
 
 
@@ -68,7 +68,9 @@ def test_reservation_of_ids_is_repeated_if_its_retry_returns_no_dot(copies):
 
 
 @pytest.mark.parametrize("seen", [0, 1], ids=["first version read", "second version read"])
-def test_addition_that_two_nodes_each_applied_stays_removed(copies, either_way, seen):
+def test_removed_item_stays_removed_although_two_nodes_applied_its_addition(
+    copies, either_way, seen
+):
     call = Call(copies.set.add("milk"))
     while call.request is not None:
         put = copies.step(call, 0)
@@ -80,7 +82,7 @@ def test_addition_that_two_nodes_each_applied_stays_removed(copies, either_way, 
     assert copies.shows(2) == set()
 
 
-def test_entries_get_one_id_even_if_two_nodes_applied_the_reservation(copies, either_way):
+def test_entries_get_one_id_even_if_two_nodes_applied_the_put_that_reserves_ids(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.mint(call.request, 0)
     call.answer(copies.mint(call.request, 1, again=True)[0])
@@ -92,7 +94,7 @@ def test_entries_get_one_id_even_if_two_nodes_applied_the_reservation(copies, ei
 # ---- reservations stay unseen
 
 
-def test_addition_survives_a_compaction_that_replaced_its_reservation(copies, either_way):
+def test_addition_survives_a_compaction_between_reserving_its_ids_and_writing(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
     compact_at(copies, 0)
@@ -100,7 +102,7 @@ def test_addition_survives_a_compaction_that_replaced_its_reservation(copies, ei
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_addition_survives_a_compaction_that_read_its_reservation_as_hidden(copies):
+def test_addition_survives_a_compaction_that_read_only_the_hash_of_its_id_reservation(copies):
     call = Call(copies.set.add("milk"))
     reservation = copies.step(call, 0)
     copies.mint(reservation, 1, again=True)
@@ -112,7 +114,7 @@ def test_addition_survives_a_compaction_that_read_its_reservation_as_hidden(copi
     assert copies.shows(1, 2) == {"milk"}
 
 
-def test_addition_survives_the_pruning_of_its_reservations_writer(copies, either_way):
+def test_addition_survives_clock_pruning_between_reserving_its_ids_and_writing(copies, either_way):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
@@ -136,7 +138,7 @@ def test_compaction_keeps_one_range_of_seen_ids_per_writer(copies, either_way):
     assert len(part.seen) == 1
 
 
-def test_abandoned_reservation_leaves_a_gap_until_its_writer_is_pruned(copies):
+def test_unused_reserved_ids_leave_a_gap_in_the_seen_ids_until_the_clock_is_pruned(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -154,7 +156,7 @@ def test_abandoned_reservation_leaves_a_gap_until_its_writer_is_pruned(copies):
 # ---- forgetting writers
 
 
-def test_writer_is_remembered_while_an_old_copy_may_exist(copies):
+def test_compaction_keeps_removal_records_while_a_stale_replica_may_exist(copies):
     copies.run(copies.set.add("milk"))
     copies.copy(0, 1)
     compact_at(copies, 1)  # a sibling that the removal does not replace
@@ -182,7 +184,7 @@ def test_entries_stay_when_their_writer_is_pruned_from_the_clock(copies):
     assert copies.shows(0) == {"milk"}
 
 
-def test_writer_that_the_clock_still_has_is_not_forgotten(copies):
+def test_compaction_keeps_a_writer_id_that_is_still_in_the_vector_clock(copies):
     writers = []
     for node in range(3):
         copies.converge()
@@ -194,7 +196,7 @@ def test_writer_that_the_clock_still_has_is_not_forgotten(copies):
     assert sorted(copies.value(2).parts) == writers[1:]
 
 
-def test_removal_after_the_pruning_is_remembered_until_the_next_pruning(copies, either_way):
+def test_removal_after_clock_pruning_is_remembered_until_the_next_pruning(copies, either_way):
     writer = pruned_with_an_item(copies)
     compact_at(copies, 1)
     copies.run(copies.set.discard("milk"))
@@ -209,7 +211,7 @@ def test_removal_after_the_pruning_is_remembered_until_the_next_pruning(copies, 
     assert writer not in copies.value(0).parts
 
 
-def test_pruned_writer_is_remembered_if_another_sibling_has_more_of_its_names(copies):
+def test_writer_id_pruned_from_the_clock_is_kept_if_a_sibling_has_more_of_its_entry_ids(copies):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)

@@ -54,7 +54,7 @@ def write(cluster, prefix, rows):
 
 @pytest.mark.parametrize("codec", [None, "bytes"])
 @pytest.mark.parametrize("siblings", ["error", "list", last_write_wins])
-def test_shared_value_is_one_encoded_value(cluster, client, siblings, codec):
+def test_shared_value_is_read_into_a_dataset_as_one_encoded_value(cluster, client, siblings, codec):
     rows = rows_of(cluster, "good/", siblings, codec)
     if siblings == "list":
         rows = [(key, value) for key, (value,) in rows]
@@ -63,13 +63,15 @@ def test_shared_value_is_one_encoded_value(cluster, client, siblings, codec):
 
 
 @pytest.mark.parametrize("codec, plain", [("json", 7), ("utf8", "7"), ("msgpack", ord("7"))])
-def test_codec_gives_the_contents_beside_plain_values(cluster, client, codec, plain):
+def test_dataset_read_with_a_codec_decodes_both_shared_and_plain_values(
+    cluster, client, codec, plain
+):
     wanted = CONTENTS | {b"plain": plain}
     assert dict(rows_of(cluster, "good/", codec=codec)) == wanted
     assert dict(rows_of(cluster, "good/", "list", codec)) == {k: [v] for k, v in wanted.items()}
 
 
-def test_written_rows_are_working_shared_values(cluster, client, tmp_path):
+def test_shared_values_copied_through_a_dataset_can_be_read_and_changed(cluster, client, tmp_path):
     rows = rows_of(cluster, "good/")
     client.shared_set("copy/cart").add("overwritten")
     with (
@@ -86,7 +88,7 @@ def test_written_rows_are_working_shared_values(cluster, client, tmp_path):
     assert client.shared_set("good/cart").read() == CART
 
 
-def test_row_of_a_compacted_value_says_nothing_about_its_keys_clock(cluster, client):
+def test_exported_shared_value_contains_no_clock_metadata_of_its_source_key(cluster, client):
     client.shared_set("compacted").update("ab")
     client.shared_set("compacted").discard("a")
     [stored] = client.get("compacted").values
@@ -113,7 +115,7 @@ def test_unreadable_value_is_passed_through_and_can_be_copied(cluster, client, b
     assert set(client.get(f"copied/{bad}").values) == set(stored)
 
 
-def test_resolver_gets_a_shared_value_whole_beside_a_plain_one(cluster, client):
+def test_resolver_gets_crdt_siblings_merged_into_one_beside_a_plain_sibling(cluster, client):
     client.put("mixed", b"plain")
     client.shared_set("mixed").add("a")
     client.shared_set("mixed").add("b")

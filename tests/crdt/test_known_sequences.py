@@ -73,7 +73,7 @@ def shown_after(changes, monkeypatch):
     return whole.shows(0)
 
 
-def test_changes_that_remove_a_field_and_add_to_it_merge_like_states(monkeypatch):
+def test_deltas_that_remove_and_refill_a_field_merge_correctly_in_any_order(monkeypatch):
     """akka-core 22648, 22631 and 22606: merged changes of a map differed from merged states."""
 
     def changes(shared):
@@ -83,7 +83,7 @@ def test_changes_that_remove_a_field_and_add_to_it_merge_like_states(monkeypatch
     assert shown_after(changes, monkeypatch) == {"b": {"B2"}, "c": {"C"}}
 
 
-def test_changes_that_replace_a_set_in_a_field_merge_like_states(monkeypatch):
+def test_deltas_that_replace_a_set_in_a_field_merge_correctly_in_any_order(monkeypatch):
     """The same reports, for a field that is assigned, emptied and added to."""
 
     def changes(shared):

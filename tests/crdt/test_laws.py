@@ -52,7 +52,7 @@ def held_names(value):
     return set(value.find(lambda _: True))
 
 
-def test_union_of_spans_is_canonical_and_has_exactly_their_numbers(rngs):
+def test_union_of_integer_ranges_is_canonical_and_covers_the_same_numbers(rngs):
     for rng in rngs:
         spans = [(start, start + rng.randint(1, 4)) for start in rng.choices(range(30), k=8)]
         joined = union(spans[:3], spans[3:])
@@ -82,7 +82,7 @@ def test_merge_is_the_same_in_any_order_grouping_and_repetition(rngs):
         assert list(map(encode, values)) == before, "the merge has changed its arguments"
 
 
-def test_small_changes_give_the_same_as_whole_states_and_as_a_python_set(rngs):
+def test_merging_deltas_matches_merging_full_states_and_a_python_set(rngs):
     for rng in rngs:
         whole, changes, plain = Value(), [], set()
         for counter in range(1, 12):
@@ -113,7 +113,7 @@ def test_stored_form_is_the_documented_one():
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_reservation_is_an_empty_state_but_no_empty_state_is_a_reservation(kind):
+def test_id_reservation_decodes_as_an_empty_state_but_has_a_distinct_encoding(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 

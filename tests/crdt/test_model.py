@@ -181,7 +181,7 @@ def counting(function, name, counts):
     return counted
 
 
-def test_every_copy_shows_what_an_observed_remove_set_says(monkeypatch, seeds):
+def test_every_replica_matches_a_reference_observed_remove_set(monkeypatch, seeds):
     counts = run_histories(monkeypatch, range(2 * len(seeds)))
     twice = [f"{kind} minted twice" for kind in ("reservation", "change", "compaction")]
     assert counts["notice minted twice"], counts

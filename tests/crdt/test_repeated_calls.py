@@ -56,7 +56,7 @@ def test_removal_without_a_match_succeeds_if_its_compaction_is_too_large(copies)
 
 
 @on_cluster(value_bytes=1000, sibling_bytes=1000)
-async def test_addition_makes_room_if_the_siblings_are_larger_than_their_values(cluster, client):
+async def test_addition_compacts_siblings_if_their_metadata_exceeds_the_size_limit(cluster, client):
     """The limit also counts the clock, the headers and hidden duplicates, which no read shows."""
     with pytest.raises(TooManySiblingsError):
         for _ in range(100):

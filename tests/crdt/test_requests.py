@@ -196,7 +196,9 @@ async def test_twenty_clients_share_the_compactions_that_renew_a_ttl(cluster, cl
 
 
 @on_cluster()
-async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypatch):
+async def test_concurrent_removals_by_twenty_clients_preserve_the_sets_ttl(
+    cluster, client, monkeypatch
+):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(40)])
     expiry_ms = (await client.get("set")).expiry_ms
     compactions = slow_compactions(monkeypatch, 0.1)
@@ -208,7 +210,9 @@ async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypa
 
 @pytest.mark.extended
 @on_cluster()
-async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, client, monkeypatch):
+async def test_change_waiting_for_a_ttl_renewal_does_not_undo_a_concurrent_clear(
+    cluster, client, monkeypatch
+):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
     await items.add(LARGE)
     await asyncio.sleep(4)
@@ -268,7 +272,9 @@ async def test_change_whose_ttl_renewal_fails_has_an_unknown_outcome(cluster, cl
 
 @pytest.mark.extended
 @on_cluster(value_bytes=20_000)
-async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluster, client):
+async def test_concurrent_changes_that_together_exceed_the_size_limit_preserve_the_ttl(
+    cluster, client
+):
     await client.shared_set("set", ttl_s=8).add(LARGE)
     await asyncio.sleep(2)
     added = {LARGE}
@@ -296,7 +302,7 @@ async def test_additions_go_on_after_a_client_died_while_compacting(cluster, cli
 
 
 @on_cluster()
-async def test_changes_of_a_large_set_are_small(cluster, client):
+async def test_changing_a_large_set_writes_only_small_deltas(cluster, client):
     big = client.shared_set("set")
     await big.update(f"item-{n:09}" for n in range(10_000))
     before = await size_of(client, "set")
@@ -366,7 +372,7 @@ class ClockInThePast:
 
 
 @on_cluster()
-async def test_timeout_of_a_reservation_is_reported_as_no_change(cluster, client):
+async def test_timeout_while_reserving_entry_ids_is_reported_as_not_applied(cluster, client):
     cluster.hang("n1")
     cluster.hang("n2")
     with pytest.raises(OperationTimeoutError, match="nothing was changed") as caught:

@@ -231,7 +231,7 @@ def test_value_can_be_copied_to_another_key(client, key):
     assert copy == {"b": 2, "tags": {"x", "y"}} and user == {"a": 1, "b": 2, "tags": {"x"}}
 
 
-def test_another_type_is_refused_with_the_right_method(client, key):
+def test_opening_a_key_as_the_wrong_type_raises_an_error_naming_the_right_method(client, key):
     client.shared_dict(key)["a"] = 1
     with pytest.raises(WrongTypeError, match="open it with shared_dict"):
         client.shared_set(key).read()
@@ -242,7 +242,7 @@ def test_another_type_is_refused_with_the_right_method(client, key):
     assert client.shared_dict(key) == {"a": 1}
 
 
-def test_plain_value_is_refused_and_stays_readable(client, key):
+def test_using_a_plain_value_as_a_shared_one_fails_and_leaves_it_readable(client, key):
     client.put(key, b"plain")
     with pytest.raises(WrongTypeError, match="holds the plain value b'plain'"):
         client.shared_dict(key)["a"] = 1
@@ -252,7 +252,7 @@ def test_plain_value_is_refused_and_stays_readable(client, key):
     assert client.shared_dict(key) == {"a": 1}
 
 
-def test_put_repairs_a_plain_value_that_an_addition_has_hit(client, key):
+def test_put_repairs_a_plain_key_to_which_a_set_item_was_added_by_mistake(client, key):
     client.put(key, b"plain")
     client.shared_set(key).add("mistake")
     client.put(key, b"plain")
@@ -265,7 +265,7 @@ def test_oversized_addition_leaves_nothing_behind(client, key):
     assert not client.get(key).found
 
 
-def test_plain_writes_of_a_shared_value_say_what_to_do(client, connect, key):
+def test_plain_write_to_a_shared_value_is_refused_with_advice(client, connect, key):
     cart = client.shared_set(key)
     cart.add("milk")
     for _ in range(3):  # later calls would take the fast path

@@ -172,7 +172,7 @@ def test_full_cluster_in_the_middle_of_a_call_is_not_retryable(tmp_path, monkeyp
     on_cluster(tmp_path, scenario, value_bytes=1000)
 
 
-def test_invalid_names_are_reported_as_such(tmp_path):
+def test_error_for_an_invalid_set_name_or_call_id_names_the_argument(tmp_path):
     async def scenario(cluster, exact):
         with pytest.raises(WrongTypeError, match="call_id must be str or bytes"):
             await exact.first_seen(["a"], call_id=3)
@@ -253,7 +253,7 @@ def test_forgotten_set_starts_empty_and_leaves_no_keys(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_call_that_overlaps_forgetting_records_its_keys_in_the_new_set(tmp_path, monkeypatch):
+def test_call_concurrent_with_forget_seen_records_its_keys_in_the_new_set(tmp_path, monkeypatch):
     async def scenario(cluster, exact):
         async def forget_first(*arguments):
             monkeypatch.undo()
@@ -264,12 +264,12 @@ def test_call_that_overlaps_forgetting_records_its_keys_in_the_new_set(tmp_path,
         monkeypatch.setattr(failover, "ask_channel", forget_first)
         assert await exact.first_seen(["a", "b"]) == [True, True]
         assert await exact.first_seen(["a", "b"]) == [False, False]
-        assert len(await stored_keys(exact)) == 4, "the id, two segments and the seal"
+        assert len(await stored_keys(exact)) == 4, "the id, two segments and the checksum"
 
     on_cluster(tmp_path, scenario)
 
 
-def test_forgetting_spares_a_set_that_has_begun_again_meanwhile(tmp_path):
+def test_slow_forget_seen_does_not_delete_a_set_that_was_recreated_meanwhile(tmp_path):
     async def scenario(cluster, exact):
         async def delete_and_begin_again(key, **options):
             await exact.delete(key, **options)
@@ -298,7 +298,7 @@ def test_set_that_is_written_back_from_a_copy_is_not_served_from_the_cache(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_coordinators_of_an_earlier_release_are_named_as_the_cause(tmp_path, monkeypatch):
+def test_call_to_coordinators_of_an_earlier_release_asks_for_an_upgrade(tmp_path, monkeypatch):
     async def scenario(cluster, exact):
         monkeypatch.delitem(encoding._BY_KIND, AddKeys.KIND)
         with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
@@ -335,7 +335,7 @@ def test_range_that_no_set_can_hold_is_refused_whatever_the_memory(monkeypatch):
         first_seen.digests_of(range(10**9))
 
 
-def test_iterator_gives_the_digests_of_its_list():
+def test_iterator_and_list_of_the_same_keys_give_the_same_digests():
     keys = [*range(100), *(f"{n:0100}" for n in range(100)), *map(str, range(300)), np.int8(1), b""]
     assert first_seen.digests_of(iter(keys)) == first_seen.digests_of(keys)
 
@@ -348,7 +348,7 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_equal_calls_that_failed_together_are_each_resumed_once():
+def test_retries_of_identical_failed_calls_each_reuse_a_different_caller_id():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 
@@ -359,14 +359,14 @@ def test_forked_process_does_not_resume_the_call_of_its_parent(monkeypatch):
     assert unfinished.resume(again) == again
 
 
-def test_failed_call_is_not_forgotten_silently(monkeypatch):
+def test_too_many_failed_calls_without_a_retry_cause_a_warning(monkeypatch):
     monkeypatch.setattr(first_seen, "MAX_UNFINISHED", 2)
     with pytest.warns(RuntimeWarning, match="were not repeated"):
         unfinished, calls, again = failed_calls(3)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls[1:], again]
 
 
-def test_stored_digests_are_unchanged():
+def test_key_hashes_match_the_stored_format():
     digests = first_seen.prepare_call(["é", 7], "default", None).digests
     assert [digest.hex() for digest in digests] == [
         "d4b1b0202b21bb84e60a3d272ecab0db",

@@ -57,7 +57,7 @@ async def assert_reported(exact):
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_change_to_any_key_is_reported_until_it_is_undone(tmp_path, change):
+def test_tampering_with_any_stored_key_of_a_set_is_reported_until_it_is_undone(tmp_path, change):
     async def scenario(cluster, exact):
         stored, twins = await filled(exact), await filled(exact, "twin")
         assert len(stored) == 6
@@ -73,7 +73,7 @@ def test_change_to_any_key_is_reported_until_it_is_undone(tmp_path, change):
     on_cluster(tmp_path, scenario)
 
 
-def test_loss_of_several_keys_is_reported_and_forgetting_clears_it(tmp_path):
+def test_loss_of_several_stored_keys_is_reported_until_forget_seen_is_called(tmp_path):
     async def scenario(cluster, exact):
         ends = [part for at in range(3, 6) for part in (range(at), range(6 - at, 6))]
         for places in [*itertools.combinations(range(6), 2), *ends]:
@@ -147,7 +147,7 @@ def test_log_of_an_earlier_release_gets_a_checksum_at_its_next_call(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_rolled_back_set_goes_on_with_a_warning_and_is_protected_again(tmp_path, monkeypatch):
+def test_set_rolled_back_by_a_restore_warns_and_still_detects_later_damage(tmp_path, monkeypatch):
     async def scenario(cluster, exact):
         (id_key, id_), *_, (last, _), _ = (await filled(exact)).items()
         await exact.delete(last)  # as in a backup that read it before the checksum record

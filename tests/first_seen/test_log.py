@@ -73,7 +73,7 @@ def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
     assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
 
 
-def test_requests_that_wait_together_share_a_segment_and_a_key_goes_to_the_first():
+def test_concurrent_requests_share_one_log_append_and_the_first_wins_each_key():
     machine, stored = SeenLog(2**20), {}
     machine.on_add_keys("a", entry(b"a", [1, 2]), 1)
     machine.on_add_keys("b", entry(b"b", [2, 3]), 1)
@@ -83,7 +83,7 @@ def test_requests_that_wait_together_share_a_segment_and_a_key_goes_to_the_first
     assert list(map(segments.decode, stored.values())) == [[entry(b"a", [1, 2]), entry(b"b", [3])]]
 
 
-def test_key_is_granted_only_once_its_segment_is_stored():
+def test_key_is_reported_as_new_only_after_its_log_segment_is_stored():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)
@@ -103,14 +103,14 @@ def test_segment_that_was_appended_during_a_read_is_not_skipped():
     assert settle(machine, stored) == {"a": KeysAdded(b"\0")}
 
 
-def test_known_keys_are_answered_without_a_request():
+def test_keys_seen_before_are_answered_from_memory():
     machine, stored = SeenLog(2**20), {}
     ask(machine, stored, b"a", [1, 2])
     machine.on_add_keys("b", entry(b"b", [2, 1]), 1)
     assert machine.advance(0) == [Reply("b", KeysAdded(b"\0\0"))]
 
 
-def test_rerun_of_a_task_gets_each_of_its_keys_once_however_it_batches_them():
+def test_rerun_of_a_task_sees_each_of_its_keys_as_new_once_in_any_batching():
     machine, stored = SeenLog(2**20), {}
     assert ask(machine, stored, of_run(b"other", 0), [9]) == [1]
     assert ask(machine, stored, of_run(b"task", 0, call=1), [1, 2, 9]) == [1, 1, 0]
@@ -123,7 +123,7 @@ def test_rerun_of_a_task_gets_each_of_its_keys_once_however_it_batches_them():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_each_key_is_granted_to_exactly_one_call_whichever_coordinators_serve_it(seed):
+def test_each_key_is_new_for_exactly_one_call_whichever_coordinators_serve_it(seed):
     """Coordinators restart, requests fail, and appends with an unknown outcome land late."""
     rng, stored = random.Random(seed), {}
     machines = [SeenLog(200) for _ in range(3)]
@@ -193,7 +193,7 @@ def test_request_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loadi
 
 
 @pytest.mark.parametrize("damage", [lambda s: s[:-1], lambda s: b"\2" + s[1:], lambda s: b""])
-def test_damaged_segment_stops_the_set_instead_of_granting_its_keys_again(damage):
+def test_damaged_log_segment_fails_requests_instead_of_reporting_old_keys_as_new(damage):
     stored = {0: damage(segments.encode([entry(b"a", [1])]))}
     assert ask(SeenLog(2**20), stored, b"b", [1]) == log.DAMAGED
 

@@ -24,7 +24,7 @@ def cluster(real_cluster):
     return real_cluster
 
 
-def test_task_that_is_run_again_gets_its_keys_again(cluster, tmp_path):
+def test_retried_task_sees_the_keys_of_its_first_attempt_as_new_again(cluster, tmp_path):
     @ray.remote(retry_exceptions=True, max_retries=1)
     def work(client):
         calls = [client.exact.first_seen(keys, name="task") for keys in (["a", "b"], ["b", "c"])]
@@ -39,7 +39,7 @@ def test_task_that_is_run_again_gets_its_keys_again(cluster, tmp_path):
         assert ray.get(work.remote(client), timeout=120) == [[False, False], [False, False]]
 
 
-def test_thread_that_ray_does_not_know_is_warned_unless_it_passes_a_call_id(cluster):
+def test_call_from_a_background_thread_of_a_task_warns_unless_it_has_a_call_id(cluster):
     @ray.remote
     def work(client, call_id):
         with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as thread:
@@ -70,7 +70,7 @@ def test_dataset_loses_no_row_if_a_worker_dies_after_adding_its_key(cluster, tmp
     assert sorted(row["url"] for row in unique) == sorted(f"/{n}" for n in range(70))
 
 
-def test_subtask_and_async_actor_are_warned_but_a_task_of_the_driver_is_not(cluster, capfd):
+def test_warning_about_undetectable_retries_goes_only_to_subtasks_and_async_actors(cluster, capfd):
     def warnings_of(client):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -106,7 +106,7 @@ def await_output(capfd, text):
         shown += "".join(capfd.readouterr())
 
 
-def test_program_that_a_task_has_started_warns_the_driver(cluster, capfd):
+def test_call_from_a_subprocess_of_a_task_sends_a_warning_to_the_driver(cluster, capfd):
     @ray.remote(num_cpus=0)
     def work():
         program = "import dynamo_ray.first_seen.client as f; f.prepare_call([], 'name', None)"
@@ -116,7 +116,7 @@ def test_program_that_a_task_has_started_warns_the_driver(cluster, capfd):
     await_output(capfd, "was started by a Ray task")
 
 
-def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(
+def test_forked_workers_together_see_each_key_as_new_once_per_task_attempt(
     cluster, tmp_path, capfd
 ):
     @ray.remote(max_calls=1, max_retries=1, num_cpus=0)
@@ -173,7 +173,7 @@ def test_drop_seen_gives_the_same_keys_in_every_pass(cluster, data, tmp_path):
 
 
 @pytest.mark.slow
-def test_two_jobs_share_out_the_keys_and_a_job_with_an_id_can_be_repeated(cluster, data):
+def test_two_jobs_get_disjoint_keys_and_a_repeated_call_id_gets_the_same_keys(cluster, data):
     def job(call_id, count, blocks=1):
         pages = data.from_items([{"url": n} for n in range(count)], override_num_blocks=blocks)
         return dynamo_ray.drop_seen(pages, cluster.name, column="url", name="jobs", call_id=call_id)

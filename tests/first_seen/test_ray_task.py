@@ -69,7 +69,7 @@ def test_call_that_cannot_detect_a_rerun_warns_unless_it_has_a_call_id(caller_in
     assert [reason in text for text in caller_in.pushed] == [True], "the driver is told once"
 
 
-def test_program_that_a_task_has_started_is_warned_but_a_submitted_job_is_not(monkeypatch):
+def test_call_warns_in_a_subprocess_of_a_task_but_not_in_a_submitted_job(monkeypatch):
     monkeypatch.delitem(sys.modules, "ray", raising=False)
     monkeypatch.setenv("RAY_RAYLET_PID", "1")
     monkeypatch.setattr(subprocesses, "call", told := Mock(side_effect=TimeoutError))

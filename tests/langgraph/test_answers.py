@@ -60,7 +60,7 @@ def test_resuming_by_id_does_not_pass_another_runs_answer_to_the_next_interrupt(
     in_virtual_time(scenario)
 
 
-def test_run_that_writes_only_at_its_end_never_uses_the_answer_of_another(in_virtual_time):
+def test_run_with_exit_durability_never_uses_another_runs_resume_value(in_virtual_time):
     async def scenario(saver):
         graph = chain(saver, ask_twice)
         question = await answered_by_another_run(saver, graph)
@@ -157,7 +157,9 @@ def test_caller_that_leaves_the_stream_at_an_interrupt_can_answer_at_once(
 
 
 @pytest.mark.parametrize("durability", ["sync", "async"])
-def test_turn_ends_only_after_the_writes_of_a_stream_that_was_left(in_virtual_time, durability):
+def test_turn_lock_is_released_only_after_the_writes_of_an_abandoned_stream(
+    in_virtual_time, durability
+):
     async def scenario(saver):
         graph = chain(saver, logs("a"), ask)
         async with saver.turn("t"):
@@ -169,7 +171,7 @@ def test_turn_ends_only_after_the_writes_of_a_stream_that_was_left(in_virtual_ti
     in_virtual_time(scenario)
 
 
-def test_turn_waits_for_its_own_writes_even_after_another_run_was_refused(in_virtual_time):
+def test_turn_lock_waits_for_its_holders_writes_even_after_another_run_was_refused(in_virtual_time):
     async def scenario(saver):
         async def meet_an_outsider(state):
             outsider = chain(saver, logs("x")).ainvoke({"log": []}, on())
@@ -186,7 +188,7 @@ def test_turn_waits_for_its_own_writes_even_after_another_run_was_refused(in_vir
     in_virtual_time(scenario)
 
 
-def test_runs_that_share_a_control_do_not_share_their_subgraphs(in_virtual_time):
+def test_runs_sharing_a_control_object_keep_their_subgraphs_separate(in_virtual_time):
     async def scenario(saver):
         entered, allowed = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
 
@@ -231,7 +233,7 @@ def test_nested_graph_does_not_join_another_run_with_the_same_control_object(in_
     in_virtual_time(scenario)
 
 
-def test_turn_excludes_others_after_its_thread_has_expired(in_virtual_time):
+def test_turn_lock_excludes_other_runs_even_after_the_threads_data_has_expired(in_virtual_time):
     async def scenario(saver):
         async def outsider():
             await asyncio.sleep(3)

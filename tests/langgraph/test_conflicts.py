@@ -56,7 +56,9 @@ def ask(state):
 
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("earlier", [[], ["earlier"]], ids=["new thread", "old thread"])
-def test_second_run_is_refused_and_leaves_nothing(saver, durability, earlier):
+def test_second_concurrent_run_on_a_thread_is_refused_and_stores_nothing(
+    saver, durability, earlier
+):
     graph = chain(saver, "first")
     if earlier:
         graph.update_state(on(), {"log": earlier})
@@ -138,7 +140,9 @@ def test_subgraph_with_memory_keeps_nothing_of_a_refused_run(saver, durability, 
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("kind", ["node", "subgraph", "delta channel"])
-def test_of_two_answers_that_read_the_same_state_only_one_is_stored(saver, kind, by_id, durability):
+def test_only_one_of_two_concurrent_answers_to_an_interrupt_is_stored(
+    saver, kind, by_id, durability
+):
     def graph_of(saver):
         node = chain(None, ask) if kind == "subgraph" else ask
         return chain(saver, node, state=delta_log() if kind == "delta channel" else Log)
@@ -157,7 +161,7 @@ def test_of_two_answers_that_read_the_same_state_only_one_is_stored(saver, kind,
     assert b"loser" not in all_stored_bytes(saver)
 
 
-def test_answer_that_is_being_worked_on_is_refused_once_another_has_taken_over(saver):
+def test_run_resuming_an_interrupt_is_refused_once_another_run_has_taken_over(saver):
     stored, overtaken = threading.Event(), threading.Event()
 
     def pay(state):
@@ -188,7 +192,7 @@ def test_answer_that_is_being_worked_on_is_refused_once_another_has_taken_over(s
 
 
 @pytest.mark.parametrize("again", [None, Command(resume=("yes", 1))], ids=["None", "same answer"])
-def test_answer_of_a_run_that_died_is_finished_by_the_next(saver, again):
+def test_next_run_finishes_an_interrupt_whose_resuming_run_died(saver, again):
     graph = chain(saver, ask)
     graph.invoke({"log": []}, on())
     null_task = str(uuid.UUID(int=0))
@@ -260,7 +264,7 @@ def test_writes_wait_for_their_checkpoint_so_that_a_failed_run_leaves_none(saver
     assert b"orphan" not in all_stored_bytes(saver)
 
 
-def test_turn_in_a_synchronous_generator_covers_its_block_in_any_context(saver):
+def test_turn_lock_in_a_sync_generator_holds_when_resumed_in_another_context(saver):
     def body():
         with saver.turn("t"):
             yield "started"
@@ -270,7 +274,7 @@ def test_turn_in_a_synchronous_generator_covers_its_block_in_any_context(saver):
     assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
 
 
-def test_turn_with_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
+def test_turn_lock_with_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
     exact, key = saver._connection.client.exact, saver._threads.named("t").keys.turn
 
     async def take_asynchronously():

@@ -64,7 +64,7 @@ def test_run_may_acquire_a_thread_only_if_it_is_unchanged_since_the_read(seen, h
 
 
 @pytest.mark.parametrize("start", [EMPTY, READ])
-def test_run_may_write_until_its_epoch_ends(start):
+def test_run_may_write_until_another_writer_takes_over_the_thread(start):
     mine = acquired(start, "me")
     seen = position_of(mine)
     assert refusal(grown(mine, checkpoint("b")), "me", seen, True) is None
@@ -103,14 +103,14 @@ def test_first_write_per_task_and_index_wins_except_in_special_channels():
         ([], False),
     ],
 )
-def test_answer_is_open_until_a_task_interrupts_again_or_fails(others, is_open):
+def test_resume_value_counts_as_in_use_until_a_task_interrupts_again_or_fails(others, is_open):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
         assert admission.stored_answer(log) == answer
         assert admission.is_open(answer, log) == is_open
 
 
-def test_append_numbers_large_values_and_bounds_a_commit():
+def test_append_stores_large_values_separately_and_limits_the_commit_size():
     head = acquired(EMPTY, "me")._replace(value_count=3)
     big = bytes(paging.INLINE_BYTES + 1)
     appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
@@ -121,7 +121,7 @@ def test_append_numbers_large_values_and_bounds_a_commit():
     assert 1 < len(many.entries) < 40
 
 
-def test_flush_loses_nothing_and_retains_the_latest_root_checkpoint():
+def test_moving_old_entries_to_pages_loses_none_and_keeps_the_latest_checkpoint_inline():
     body = bytes(5000)
     drafts = [checkpoint(name, body=body) for name in "cab"] + [writes("b"), writes("a")]
     head = grown(EMPTY, *drafts, checkpoint("z", None, "sub", body), writes("z", body, "sub"))
@@ -135,7 +135,7 @@ def test_flush_loses_nothing_and_retains_the_latest_root_checkpoint():
     assert paging.flush(flushed, KEYS) == (flushed, {})
 
 
-def test_head_stays_small_however_many_writes_a_checkpoint_has():
+def test_threads_head_record_stays_small_however_many_writes_a_checkpoint_has():
     head = grown(EMPTY, checkpoint("a"))
     for _ in range(300):
         head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))

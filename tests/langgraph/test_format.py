@@ -75,7 +75,7 @@ def test_sample_of_format_2_can_be_read(client):
     assert {item.key: item.value for item in store.search(("a",))} == ITEMS_2
 
 
-def test_what_needs_no_new_format_stays_readable_for_earlier_releases(client):
+def test_data_without_new_features_stays_readable_for_earlier_releases(client):
     client.exact.delete_many(list(client.exact.keys("sample/")))
     write_sample(client)
     for key, found in client.exact.scan("sample/"):
@@ -86,7 +86,7 @@ def test_what_needs_no_new_format_stays_readable_for_earlier_releases(client):
     client.exact.delete_many(list(client.exact.keys("sample/")))
 
 
-def test_sample_can_be_read_and_continued(client, sample):
+def test_thread_stored_by_an_earlier_release_can_be_read_and_continued(client, sample):
     client.exact.put_many(sample)
     saver = DynamoRaySaver(client, prefix="sample")
     graph = graph_of(saver)
@@ -100,7 +100,7 @@ def test_sample_can_be_read_and_continued(client, sample):
 
 
 @pytest.mark.parametrize("name", ["format1.json", "format2.json"])
-def test_heads_and_pages_are_still_written_as_in_the_sample(name):
+def test_thread_records_are_encoded_as_in_the_stored_sample(name):
     sample = read_sample(SAMPLE.with_name(name))
     heads = [value for key, value in sample.items() if b"/head/" in key]
     pages = [value for key, value in sample.items() if b"/page/" in key]

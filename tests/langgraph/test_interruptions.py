@@ -188,7 +188,9 @@ def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path)
         ("copy_thread", "first put"),
     ],
 )
-def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast, tmp_path):
+def test_operation_racing_with_another_writer_loses_no_data_and_leaves_no_garbage(
+    slow, fast, tmp_path
+):
     """The result is that of some order of the two, or of the fast one if the slow is refused."""
 
     async def scenario():
@@ -217,7 +219,7 @@ def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast
     run(scenario())
 
 
-def test_pieces_that_a_paused_run_writes_before_it_dies_are_removed_later(tmp_path):
+def test_value_chunks_written_by_a_paused_run_that_then_dies_are_removed_later(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             saver = await prepared(client)
@@ -261,7 +263,7 @@ def test_fork_from_a_checkpoint_that_is_pruned_meanwhile_is_refused(tmp_path):
     run(scenario())
 
 
-def test_listing_that_is_overtaken_by_a_removal_returns_each_survivor_once(tmp_path):
+def test_listing_during_a_removal_returns_each_remaining_checkpoint_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             for index in itertools.count():
@@ -280,7 +282,7 @@ def test_listing_that_is_overtaken_by_a_removal_returns_each_survivor_once(tmp_p
     run(scenario())
 
 
-def test_subgraph_is_found_although_a_prune_moves_its_page(tmp_path):
+def test_subgraph_checkpoint_is_found_although_a_concurrent_prune_moves_it(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             saver = await prepared(client)

@@ -98,7 +98,9 @@ async def run_in_a_turn(graph, saver):
 @pytest.mark.extended
 @pytest.mark.parametrize("then", [run_again, update, read, delete, run_in_a_turn])
 @pytest.mark.parametrize("cancel", [cancel_through_anyio, cancel_twice])
-def test_next_use_of_a_thread_follows_the_writes_of_a_cancelled_run(compare, cancel, then):
+def test_next_use_of_a_thread_waits_for_the_pending_writes_of_a_cancelled_run(
+    compare, cancel, then
+):
     async def program(saver):
         graph = chain(slow(saver), says("a"), chain(None, says("b")), says("c"), says("last", 1))
         await cancel(graph.astream({"log": []}, on(), stream_mode="custom"), "last")
@@ -110,7 +112,7 @@ def test_next_use_of_a_thread_follows_the_writes_of_a_cancelled_run(compare, can
 
 
 @pytest.mark.extended
-def test_turn_whose_block_is_cancelled_is_free_for_the_next(in_virtual_time):
+def test_turn_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), says("a"), says("last", 1))
         for delay_ms in range(0, 130, 10):  # while it is taken, held and given back
@@ -168,7 +170,7 @@ def test_reader_does_not_wait_for_the_end_of_a_live_run(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_cancelled_stream_with_a_blocking_client_and_a_checkpointer_per_request(saver):
+def test_cancelled_stream_does_not_block_the_next_request_with_its_own_checkpointer(saver):
     async def scenario():
         first = chain(saver, says("a"), says("b"), says("last", 60))
         await cancel_through_anyio(first.astream({"log": []}, on(), stream_mode="custom"), "last")
@@ -220,7 +222,9 @@ ASKING = {
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("in_task", [False, True], ids=["timeout", "wait_for"])
 @pytest.mark.parametrize("kind", ASKING)
-def test_answer_that_was_cancelled_can_be_replaced(compare, kind, in_task, by_id):
+def test_interrupt_can_be_answered_again_after_the_resuming_run_was_cancelled(
+    compare, kind, in_task, by_id
+):
     async def program(saver):
         graph = ASKING[kind](saver)
         (question,) = (await graph.ainvoke({"log": []}, on()))["__interrupt__"]
@@ -237,7 +241,7 @@ def test_answer_that_was_cancelled_can_be_replaced(compare, kind, in_task, by_id
 @pytest.mark.extended
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("kind", ASKING)
-def test_answer_that_was_cancelled_in_another_process_can_be_replaced(
+def test_interrupt_can_be_answered_again_after_a_cancellation_in_another_process(
     compare, kind, by_id, monkeypatch
 ):
     async def program(saver):
@@ -253,7 +257,9 @@ def test_answer_that_was_cancelled_in_another_process_can_be_replaced(
 
 
 @pytest.mark.parametrize("callbacks", [list, lambda: AsyncCallbackManager([])])
-def test_answer_that_was_cancelled_in_a_task_that_lives_on_can_be_replaced(compare, callbacks):
+def test_interrupt_can_be_answered_again_after_a_cancellation_in_a_surviving_task(
+    compare, callbacks
+):
     async def program(saver):
         async def session():
             with pytest.raises(TimeoutError) as _kept_alive:
@@ -271,7 +277,7 @@ def test_answer_that_was_cancelled_in_a_task_that_lives_on_can_be_replaced(compa
     compare(program)
 
 
-def test_answer_that_was_stopped_from_the_keyboard_can_be_replaced(saver):
+def test_interrupt_can_be_answered_again_after_ctrl_c_stopped_the_resuming_run(saver):
     def pay(state):
         answer = interrupt("pay?")
         chain(None, "noted").invoke({"log": []})
@@ -328,7 +334,7 @@ async def rate_the_first_checkpoint(saver):
         rate_the_first_checkpoint,
     ],
 )
-def test_node_may_use_its_own_thread(compare, action, place):
+def test_graph_node_may_use_its_own_thread_id_without_a_conflict(compare, action, place):
     async def program(saver):
         async def node(state):
             return await action(saver)
@@ -344,7 +350,7 @@ def test_node_may_use_its_own_thread(compare, action, place):
 
 
 @pytest.mark.parametrize("callbacks", [list, lambda: AsyncCallbackManager([])])
-def test_parallel_nodes_may_each_call_helpers(compare, callbacks):
+def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare, callbacks):
     async def program(saver):
         async def node(state):
             await asyncio.gather(call_a_helper(saver), call_a_helper(saver))
@@ -358,7 +364,7 @@ def test_parallel_nodes_may_each_call_helpers(compare, callbacks):
     compare(program)
 
 
-def test_helper_in_a_thread_belongs_to_the_node_only_with_its_context(saver):
+def test_graph_invoked_in_a_python_thread_joins_the_run_only_with_the_nodes_context(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:
@@ -372,7 +378,7 @@ def test_helper_in_a_thread_belongs_to_the_node_only_with_its_context(saver):
         run(Context)
 
 
-def test_task_may_call_a_helper_after_its_caller_has_returned(compare):
+def test_task_may_invoke_another_graph_after_its_caller_has_returned(compare):
     async def program(saver):
         @task
         async def ask():
@@ -391,7 +397,7 @@ def test_task_may_call_a_helper_after_its_caller_has_returned(compare):
     compare(program)
 
 
-def test_node_may_call_a_helper_in_a_stream_that_is_resumed_in_new_contexts(saver):
+def test_node_may_invoke_another_graph_in_a_stream_resumed_in_new_contexts(saver):
     def node(state):
         return chain(saver, "helper").invoke({"log": []}, on())
 
@@ -399,7 +405,7 @@ def test_node_may_call_a_helper_in_a_stream_that_is_resumed_in_new_contexts(save
     assert len(list(iter(lambda: Context().run(next, stream, None), None))) == 3
 
 
-def test_synchronous_task_may_call_a_helper_on_its_own_thread(saver):
+def test_synchronous_task_may_invoke_another_graph_with_its_own_thread_id(saver):
     def program(saver):
         @task
         def ask():
@@ -468,7 +474,7 @@ async def fork(saver, old):
 
 
 @pytest.mark.parametrize(("write", "is_old"), [(add_a_note, False), (rate, False), (fork, True)])
-def test_direct_write_that_needs_no_latest_state_may_follow_another_checkpointer(
+def test_direct_write_independent_of_the_latest_state_succeeds_after_another_writer(
     compare, write, is_old
 ):
     async def program(saver):
@@ -489,7 +495,7 @@ def test_direct_write_that_needs_no_latest_state_may_follow_another_checkpointer
     ("between", "allowed", "refused"),
     [(fork, add_a_note, fork), (fork, rate, fork), (rate, None, rate)],
 )
-def test_direct_write_that_would_hide_another_is_refused(
+def test_direct_put_that_would_hide_another_writers_checkpoint_is_refused(
     in_virtual_time, between, allowed, refused
 ):
     async def scenario(saver):
@@ -518,7 +524,7 @@ def test_config_that_was_read_before_a_later_change_can_still_be_written_to(comp
     compare(program)
 
 
-def test_snapshots_hold_plain_strings(saver):
+def test_configs_of_state_snapshots_hold_only_plain_strings(saver):
     graph = chain(saver, "a")
     graph.invoke({"log": []}, on())
     state = graph.get_state(on())
@@ -574,7 +580,7 @@ def test_later_mutation_of_a_value_does_not_change_its_checkpoint(compare, size)
     compare(program)
 
 
-def test_odd_values_and_metadata_come_back_as_from_memory(compare):
+def test_unusual_values_and_metadata_round_trip_as_with_the_in_memory_saver(compare):
     odd = [b"\0\xff", "", "\0", {1: 2, None: 3}, (1, [2]), {"a.b": {"": -0.0}}, 2**63, {1}, None]
 
     async def program(saver):
@@ -592,7 +598,7 @@ def test_odd_values_and_metadata_come_back_as_from_memory(compare):
     compare(program)
 
 
-def test_metadata_takes_what_the_savers_for_sql_take(saver):
+def test_metadata_accepts_the_same_values_as_the_sql_checkpointers(saver):
     saver.put(on(), checkpoint_of(), metadata := {"id": 2**70, "cut": "\ud83d"}, {})
     assert [one.metadata for one in saver.list(on(), filter={"id": 2**70})] == [metadata]
 

@@ -20,7 +20,7 @@ async def grow(saver, thread_id, steps):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("mistake", ["continue", "prune", "delete", "delete and continue"])
-def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake, tmp_path):
+def test_thread_overwritten_by_a_restore_matches_the_backup_and_can_be_continued(mistake, tmp_path):
     async def story():
         async with serving(tmp_path) as (cluster, client):
             saver, site = DynamoRaySaver(client), Site(cluster, client)
@@ -49,7 +49,7 @@ def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake,
     run(story())
 
 
-def test_an_overwritten_item_gets_its_pieces_back(tmp_path):
+def test_restore_brings_back_all_chunks_of_an_overwritten_large_item(tmp_path):
     async def story():
         async with serving(tmp_path) as (cluster, client):
             store, site = DynamoRayStore(client), Site(cluster, client)

@@ -39,18 +39,18 @@ def count_requests(in_virtual_time, durability, state=Log, text="."):
 @pytest.mark.parametrize(
     ("durability", "puts"), [("sync", STEPS + 2), ("async", STEPS + 2), ("exit", 1)]
 )
-def test_step_costs_one_write_of_the_head(in_virtual_time, durability, puts):
+def test_graph_step_costs_one_write_request(in_virtual_time, durability, puts):
     counts = count_requests(in_virtual_time, durability)
     assert counts.pop("put_many", 0) <= 1  # a page
     assert counts == {"get": 1, "put": puts}
 
 
-def test_large_values_add_one_batch_to_a_step(in_virtual_time):
+def test_large_values_add_one_batch_request_to_a_graph_step(in_virtual_time):
     counts = count_requests(in_virtual_time, "sync", text="." * 9000)
     assert counts == {"get": 1, "put": STEPS + 3, "put_many": STEPS}
 
 
-def test_step_with_a_delta_channel_costs_two_writes_of_the_head(in_virtual_time):
+def test_graph_step_with_a_delta_channel_costs_two_write_requests(in_virtual_time):
     assert count_requests(in_virtual_time, "sync", delta_log())["put"] <= 2 * STEPS + 3
 
 
@@ -80,7 +80,7 @@ def test_reading_recent_checkpoints_does_not_list_all_pages(in_virtual_time, mon
     in_virtual_time(scenario)
 
 
-def test_checkpoint_from_a_clock_that_was_ahead_is_found_behind_later_pages(
+def test_checkpoint_from_a_fast_clock_is_found_by_id_among_older_history(
     in_virtual_time, monkeypatch
 ):
     monkeypatch.setattr(page_listing, "FIRST_KEYS", 2)
@@ -108,7 +108,7 @@ def test_missing_page_is_noticed_in_any_part_of_a_listing(in_virtual_time, monke
     in_virtual_time(scenario)
 
 
-def test_delta_channel_reads_its_pages_together(in_virtual_time):
+def test_delta_channel_history_is_read_in_batched_requests(in_virtual_time):
     async def node(state):
         return {"log": ["." * 6000]}
 

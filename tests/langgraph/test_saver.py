@@ -64,7 +64,7 @@ def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threa
     assert states == [{}, {"log": ["1"]}, {"log": ["2"]}]
 
 
-def test_any_text_names_a_thread(saver):
+def test_any_string_is_a_valid_thread_id(saver):
     names = [
         "a",
         "a/",
@@ -130,7 +130,7 @@ def test_checkpoint_with_many_channels_and_large_metadata_exceeds_no_limit(saver
 
 
 @pytest.mark.extended
-def test_wide_step_keeps_all_writes_in_few_requests(saver):
+def test_step_with_many_parallel_tasks_stores_all_writes_in_few_requests(saver):
     builder = StateGraph(Log).add_node("work", lambda number: {"log": [f"{number:300}"]})
     builder.add_conditional_edges(START, lambda _: [Send("work", n) for n in range(200)])
     graph = builder.compile(checkpointer=saver)

@@ -118,7 +118,7 @@ def test_random_batches_agree_with_the_store_in_memory(with_store, seed):
         ("x", 1, False),
     ],
 )
-def test_ordering_in_a_filter_never_raises(value, operand, expected):
+def test_comparison_operators_in_a_filter_never_raise_on_mixed_types(value, operand, expected):
     assert matches_filter({"v": value}, {"v": {"$gt": operand}}) is expected
 
 
@@ -241,7 +241,7 @@ def test_batch_reads_first_and_keeps_the_last_write_and_the_creation_time(with_s
     with_store(scenario)
 
 
-def test_put_that_is_overtaken_is_repeated(with_store):
+def test_put_that_conflicts_with_a_concurrent_write_is_retried(with_store):
     async def scenario(store):
         other, created = DynamoRayStore(store._connection.client), []
 
@@ -296,7 +296,7 @@ def test_search_reads_only_its_page_and_a_filter_only_up_to_the_limit(with_store
     with_store(scenario, max_scanned=120)
 
 
-def test_what_the_store_cannot_do_is_rejected(with_store):
+def test_unsupported_store_operations_are_rejected(with_store):
     async def scenario(store):
         strict = DynamoRayStore(store._connection.client, ignore_query=False)
         with pytest.warns(UserWarning, match="no semantic search"):

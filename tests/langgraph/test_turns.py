@@ -48,7 +48,7 @@ async def take(saver, **options):
         await step(saver, by="next")
 
 
-def test_turn_outlasts_its_lifetime_and_refuses_others_before_their_nodes_run(in_virtual_time):
+def test_turn_lock_is_renewed_and_refuses_other_runs_before_their_nodes_start(in_virtual_time):
     paid = []
 
     async def pay(state):
@@ -76,7 +76,7 @@ def test_turn_outlasts_its_lifetime_and_refuses_others_before_their_nodes_run(in
     in_virtual_time(scenario)
 
 
-def test_waiting_turns_take_the_thread_one_after_another(in_virtual_time):
+def test_waiting_callers_get_the_turn_lock_one_after_another(in_virtual_time):
     async def scenario(saver):
         async def count():
             async with saver.turn("t", wait_s=60):
@@ -92,7 +92,7 @@ def test_waiting_turns_take_the_thread_one_after_another(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_turn_refuses_a_run_that_began_before_it(in_virtual_time):
+def test_taking_the_turn_lock_fences_off_a_run_that_began_earlier(in_virtual_time):
     async def scenario(saver):
         await step(saver, x=1)
         before = await saver.aget_tuple(on())
@@ -104,7 +104,7 @@ def test_turn_refuses_a_run_that_began_before_it(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_thread_is_free_one_lifetime_after_the_holder_has_died(in_virtual_time):
+def test_turn_lock_is_free_one_ttl_after_its_holder_has_died(in_virtual_time):
     async def scenario(saver):
         cut_off(dead := twin(saver))
         await elsewhere(dead.turn("t", ttl_s=2).__aenter__())
@@ -115,7 +115,7 @@ def test_thread_is_free_one_lifetime_after_the_holder_has_died(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_holder_that_cannot_renew_is_refused_even_if_nobody_took_over(in_virtual_time):
+def test_lock_holder_that_cannot_renew_is_refused_even_if_nobody_took_over(in_virtual_time):
     async def scenario(saver):
         cut_off(saver)
         async with saver.turn("t", ttl_s=1) as turn:
@@ -130,7 +130,7 @@ def test_holder_that_cannot_renew_is_refused_even_if_nobody_took_over(in_virtual
     in_virtual_time(scenario)
 
 
-def test_turn_goes_on_if_its_lease_has_survived_an_outage(in_virtual_time):
+def test_turn_lock_stays_held_if_its_lease_outlasts_an_outage(in_virtual_time):
     async def scenario(saver):
         heal = cut_off(saver)
         async with saver.turn("t", ttl_s=1) as turn:
@@ -144,7 +144,7 @@ def test_turn_goes_on_if_its_lease_has_survived_an_outage(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_holder_whose_clock_stood_still_is_fenced_off(in_virtual_time):
+def test_lock_holder_whose_clock_stood_still_is_fenced_off(in_virtual_time):
     async def scenario(saver):
         async with saver.turn("t", ttl_s=600) as turn:
             await saver._connection.client.exact.delete("langgraph/turn/t")  # as if it had expired
@@ -159,7 +159,7 @@ def test_holder_whose_clock_stood_still_is_fenced_off(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_holder_that_is_paused_while_it_enters_does_not_displace_the_next(in_virtual_time):
+def test_caller_paused_while_taking_the_lock_does_not_displace_the_next_holder(in_virtual_time):
     async def scenario(saver):
         paused, successor = twin(saver), saver.turn("t")
 
@@ -177,7 +177,7 @@ def test_holder_that_is_paused_while_it_enters_does_not_displace_the_next(in_vir
     in_virtual_time(scenario)
 
 
-def test_turn_leaves_no_key_if_it_is_unused_cancelled_or_deletes_the_thread(in_virtual_time):
+def test_turn_lock_leaves_no_key_if_unused_cancelled_or_the_thread_is_deleted(in_virtual_time):
     async def scenario(saver):
         async with saver.turn("t"):
             waiter = elsewhere(take(saver, wait_s=60))
@@ -196,7 +196,9 @@ def test_turn_leaves_no_key_if_it_is_unused_cancelled_or_deletes_the_thread(in_v
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True], ids=["directly", "through a wrapper"])
-def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is_wrapped):
+def test_turn_lock_in_a_generator_holds_when_resumed_in_another_context(
+    in_virtual_time, is_wrapped
+):
     """Starlette, for one, resumes a generator in a new copy of the context each time."""
 
     async def node(state):
@@ -230,7 +232,9 @@ def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is
     in_virtual_time(scenario)
 
 
-def test_turn_is_kept_on_a_cluster_too_old_for_the_renew_operation(in_virtual_time, monkeypatch):
+def test_turn_lock_is_kept_on_a_cluster_too_old_for_the_renew_operation(
+    in_virtual_time, monkeypatch
+):
     monkeypatch.setattr("dynamo_ray.server.node.server.FIRST_REVISION", Level.REDIS * REVISIONS)
 
     async def scenario(saver):
@@ -270,7 +274,7 @@ def test_thread_keeps_its_whole_history_while_it_is_used_and_then_expires(
     in_virtual_time(scenario, ttl_s=2)
 
 
-def test_finished_runs_are_forgotten_even_if_they_were_refused(in_virtual_time):
+def test_finished_runs_are_freed_from_memory_even_if_they_were_refused(in_virtual_time):
     """The client's timers may keep a call's context variables, and so its run, for a while."""
 
     async def scenario(saver):

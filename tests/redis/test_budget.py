@@ -146,7 +146,7 @@ def test_slow_pipeline_is_answered_and_lets_ping_through(capped, name):
     assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
 
 
-def test_transaction_over_its_time_says_whether_it_had_an_effect(tmp_path):
+def test_transaction_over_its_cpu_limit_says_whether_it_had_an_effect(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, ticks = await cluster.redis(), count()
@@ -301,7 +301,7 @@ def test_values_that_wait_to_be_written_count_toward_the_memory_limit(tmp_path, 
 
 
 @pytest.mark.extended
-def test_large_replies_fail_while_too_many_are_being_collected(tmp_path, monkeypatch):
+def test_large_reply_is_refused_once_the_shared_memory_limit_is_reached(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "CROWDED", [(9000, 2000)])
 
     async def scenario():

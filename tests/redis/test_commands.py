@@ -115,7 +115,7 @@ def test_script_that_uses_something_unsupported_has_no_effect_even_if_it_catches
     run(scenario())
 
 
-def test_key_that_cannot_exist_reads_as_absent(tmp_path):
+def test_key_of_invalid_length_reads_as_absent(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
@@ -206,7 +206,7 @@ def test_documentation_lists_exactly_the_supported_commands():
     assert REASONS.keys().isdisjoint(COMMANDS)
 
 
-def test_fast_path_takes_exactly_whole_gets():
+def test_fast_path_accepts_only_input_made_of_complete_get_commands():
     one, other = request("GET", "a"), request("GET", "bc")
     assert keys_of_gets(one) == keys_of_gets(request("get", "a")) == [b"a"]
     assert keys_of_gets(one + other) == [b"a", b"bc"]
@@ -216,7 +216,7 @@ def test_fast_path_takes_exactly_whole_gets():
     assert not any(map(keys_of_gets, odd + cut))
 
 
-def test_get_that_arrives_by_itself_respects_the_state_of_its_connection(tmp_path):
+def test_get_on_the_fast_path_respects_the_state_of_its_connection(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, get = await cluster.redis(), request("GET", "a")

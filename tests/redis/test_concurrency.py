@@ -174,7 +174,7 @@ def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
     run(scenario())
 
 
-def test_keys_with_a_majority_work_while_others_have_none(tmp_path):
+def test_only_keys_that_lost_a_majority_of_their_replicas_are_unavailable(tmp_path):
     async def scenario():
         async with serving(tmp_path, nodes=5) as cluster:
             redis, keys = await cluster.redis(), [f"k{n}" for n in range(40)]

@@ -133,7 +133,7 @@ def test_input_after_a_protocol_error_is_discarded_for_a_limited_time(tmp_path):
 
 
 @pytest.mark.extended
-def test_damaged_streams_leave_the_server_usable(tmp_path):
+def test_malformed_client_input_leaves_the_server_usable(tmp_path):
     lines = ["MULTI", "SET k 1 EX 9", "EXEC", "WATCH k", "INCR k", "MGET k l", "SCAN 0", "HELLO 3"]
 
     async def scenario():
@@ -364,7 +364,7 @@ def test_connections_that_together_buffer_too_much_are_closed(tmp_path, monkeypa
     run(scenario())
 
 
-def test_connections_without_a_password_lose_their_buffers_first(tmp_path, monkeypatch):
+def test_unauthenticated_connections_are_closed_first_when_buffers_are_full(tmp_path, monkeypatch):
     monkeypatch.setattr(servers, "MAX_BUFFERED_BYTES", MIB)
 
     async def scenario():
@@ -432,7 +432,7 @@ def test_a_client_that_disconnects_at_any_point_leaves_nothing_behind(tmp_path, 
     run(scenario())
 
 
-def test_a_lost_connection_ends_its_listing_but_not_its_flush(tmp_path):
+def test_disconnect_cancels_a_key_listing_but_lets_a_flush_finish(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             other = await cluster.redis("c2")
@@ -451,7 +451,9 @@ def test_a_lost_connection_ends_its_listing_but_not_its_flush(tmp_path):
 
 
 @pytest.mark.parametrize("commands", [b"GET bug\n", b"GET bug\nGET k\n", b"GET k\nECHO bug\n"])
-def test_an_internal_error_never_shifts_the_replies(tmp_path, monkeypatch, caplog, commands):
+def test_internal_error_never_pairs_later_replies_with_the_wrong_commands(
+    tmp_path, monkeypatch, caplog, commands
+):
     execute = Dispatcher.execute
 
     def with_bug(session, words):

@@ -65,7 +65,7 @@ def random_commands(rng):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("slice_bytes", [7, parsers.SLICE_BYTES])
-def test_commands_do_not_depend_on_the_chunks(monkeypatch, slice_bytes):
+def test_parsed_commands_are_the_same_however_the_input_is_split(monkeypatch, slice_bytes):
     monkeypatch.setattr(parsers, "SLICE_BYTES", slice_bytes)
     rng = random.Random(1)
     for _ in range(150):

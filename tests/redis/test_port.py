@@ -121,7 +121,7 @@ def test_the_port_can_be_switched_off_and_moved(tmp_path, run):
     run(scenario())
 
 
-def test_a_stand_by_that_is_switched_off_does_not_take_the_port(tmp_path):
+def test_coordinator_waiting_for_a_busy_port_stops_trying_once_redis_is_switched_off(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             cluster.coordinators["c2"].add_ons.redis.serve(cluster.ports["c1"])

@@ -137,7 +137,9 @@ def test_start_in_a_ray_cluster_of_an_earlier_run_does_not_reopen_the_port(tmp_p
         ({"redis_port": 6379}, {"encrypt": "secret"}),
     ],
 )
-def test_start_refuses_port_with_secret_encryption(tmp_path, first, second) -> None:
+def test_start_refuses_a_redis_port_if_the_cluster_encrypts_without_certificates(
+    tmp_path, first, second
+) -> None:
     start(tmp_path / "x", **first)
     with pytest.raises(dynamo_ray.SettingsError, match="cannot be combined with encrypt=secret"):
         start(tmp_path / "x", **second)
@@ -156,7 +158,7 @@ def test_start_refuses_port_in_use_before_it_creates_anything(tmp_path, taken, m
         port_changes.check_free(given(redis_port=taken), HOST, f"{HOST}:{taken}")
 
 
-def test_change_is_kept_in_ray_and_for_the_next_start(fake) -> None:
+def test_port_change_is_stored_in_ray_and_saved_for_the_next_start(fake) -> None:
     port = free_port()
     assert port_changes.change("x", port, dry_run=True).port is None is fake.port
     status = port_changes.change("x", port)
@@ -176,14 +178,16 @@ def test_change_to_port_in_use_keeps_the_old_port(fake, taken) -> None:
 
 
 @pytest.mark.parametrize("name", ["n1", "c1"])
-def test_member_of_previous_release_prevents_only_switching_on(fake, name) -> None:
+def test_member_of_the_previous_release_blocks_opening_the_port_but_not_closing_it(
+    fake, name
+) -> None:
     fake.revisions[name] = (Level.REDIS - 1) * REVISIONS
     with pytest.raises(BadRequestError, match=f"of {name} is too old .* `dynamo-ray upgrade`"):
         port_changes.change("x", free_port())
     assert fake.port is None and not port_changes.change("x", None).problems
 
 
-def test_change_is_refused_with_secret_encryption(fake) -> None:
+def test_opening_the_port_is_refused_if_the_cluster_encrypts_without_certificates(fake) -> None:
     fake.node["tls"] = {"by": "secret"}
     with pytest.raises(dynamo_ray.SettingsError, match="cannot be combined with encrypt=secret"):
         port_changes.change("x", free_port())
@@ -207,7 +211,7 @@ def test_coordinator_that_does_not_confirm_switching_off_is_reported(fake) -> No
     assert problem.startswith("c1 did not confirm that the Redis port is off") and not fake.port
 
 
-def test_coordinator_follows_changes_and_outlasts_errors_of_ray(monkeypatch, caplog) -> None:
+def test_coordinator_keeps_polling_the_port_setting_despite_ray_errors(monkeypatch, caplog) -> None:
     answers, served = [None, 7, 7, OSError(), OSError(), 7, 8, None, KeyboardInterrupt()], []
 
     def read(cluster_id):

@@ -19,7 +19,7 @@ RESENT.add("TRYAGAIN")
 READ_TIMEOUT_S = 3.0  # the shortest default of a client that resends: go-redis before 9.22
 
 
-def test_no_failure_has_a_code_after_which_clients_resend():
+def test_failures_avoid_the_error_codes_that_make_redis_clients_resend():
     texts = [failures.CONTENDED]
     for code in Code:
         texts += [failures.error_text(Failure(0, code, 2, 0), writes) for writes in (False, True)]

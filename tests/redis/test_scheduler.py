@@ -77,7 +77,7 @@ def test_commands_that_need_no_old_value_are_written_without_a_read():
     assert driver.replies(job) == [b"OK", 1, 2, b"2"]
 
 
-def test_waiting_jobs_share_one_read_and_one_conditional_write():
+def test_queued_commands_on_a_key_share_one_read_and_one_conditional_write():
     driver = Driver()
     jobs = [driver.add("APPEND a x"), driver.add("APPEND a y")]
     (read,) = driver.asks()
@@ -91,7 +91,7 @@ def test_waiting_jobs_share_one_read_and_one_conditional_write():
     assert operations(*driver.asks())[0][0] == Kind.GET
 
 
-def test_conflict_runs_the_jobs_again_on_a_new_read():
+def test_write_conflict_reruns_the_commands_on_a_new_read():
     driver = Driver()
     job = driver.add("SETNX a mine")
     driver.answer(*driver.asks(), (Outcome.DONE, 0, None))
@@ -170,7 +170,7 @@ def test_operation_without_effect_is_retried_until_the_deadline(line, code):
     assert not driver.scheduler._writers and driver.scheduler.wakes_at() is None
 
 
-def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
+def test_timed_out_command_is_left_out_of_its_batchs_write():
     driver = Driver()
     blocker = driver.add("SET a 0")
     (first,) = driver.asks()
@@ -187,7 +187,7 @@ def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
     assert driver.replies(later) is None
 
 
-def test_bug_in_a_step_fails_only_its_job_and_without_effect():
+def test_unexpected_exception_fails_only_its_own_command_and_without_effect():
     driver = Driver()
     broken = driver.add("APPEND a x", "GET a")
     broken.steps[1] = broken.steps[1]._replace(function=lambda cell, words: 1 / 0)
@@ -217,7 +217,9 @@ def test_slow_requests_hold_up_other_keys_only_briefly():
 
 
 @pytest.mark.parametrize("before, after, waits", [(1, 1, False), (20, 20, False), (20, 1, True)])
-def test_request_waits_briefly_for_many_writers_that_were_just_answered(before, after, waits):
+def test_write_batch_waits_briefly_for_recently_answered_clients_to_write_again(
+    before, after, waits
+):
     driver = Driver()
     for n in range(before):
         driver.add(f"SET k{n} 1")

@@ -128,7 +128,7 @@ def test_script_runs_although_its_process_was_killed_or_paused(evaluate, whom, n
     assert evaluate("return 2") == 2
 
 
-def test_process_that_stays_silent_is_replaced(evaluate, monkeypatch):
+def test_unresponsive_lua_process_is_replaced(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
     os.kill(workers._idle[-1].worker_pid, signal.SIGSTOP)
     with monkeypatch.context() as patch:
@@ -149,7 +149,7 @@ def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
 
 
 @pytest.mark.extended
-def test_scripts_stay_with_their_release_when_another_is_installed(evaluate, monkeypatch):
+def test_scripts_keep_running_the_loaded_release_when_another_is_installed(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
     monkeypatch.setattr(workers, "installed_code", lambda: "another")
     assert str(evaluate("return ('x'):rep(2^20):match(('x?'):rep(2^20))")).startswith(
@@ -174,7 +174,7 @@ def test_import_path_may_hold_path_objects(evaluate, tmp_path, monkeypatch):
     assert evaluate("return 1") == 1
 
 
-def test_processes_end_with_their_connections(evaluate):
+def test_lua_processes_exit_when_their_sockets_to_the_coordinator_close(evaluate):
     evaluate("return 1")
     server = workers._idle.pop()
     server._control.socket.close()

@@ -17,7 +17,7 @@ from tests.monitor.samples import coordinator, counts, sample, with_redis
 STANDBY = with_redis("c2", is_taken=True)
 
 
-def test_status_has_one_url_per_machine_and_standby_is_no_problem() -> None:
+def test_status_has_one_url_per_machine_and_no_warning_for_standby_coordinators() -> None:
     other = with_redis("c3", "fd00::2", tls=True, connections=1, commands=5, scripts=False)
     assert redis_status([STANDBY, with_redis(connections=2, commands=7), other]) == RedisStatus(
         6379, ["redis://10.0.0.1:6379", "rediss://[fd00::2]:6379"], 3, 12, False, []
@@ -40,7 +40,7 @@ def test_each_problem_is_reported_once(pool, problem) -> None:
     assert problem in found
 
 
-def test_coordinator_that_is_down_is_no_problem_of_the_port() -> None:
+def test_coordinator_that_is_down_is_not_reported_as_a_redis_port_problem() -> None:
     assert not redis_status([coordinator(state="down"), with_redis("c2")]).problems
 
 

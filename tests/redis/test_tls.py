@@ -124,7 +124,7 @@ def test_a_handshake_has_limited_time(tmp_path, tls, monkeypatch):
     run_for_real(scenario())
 
 
-def test_a_client_over_the_limit_is_told_so(tmp_path, tls):
+def test_tls_client_over_the_connection_limit_gets_an_error_reply(tmp_path, tls):
     context = ssl.create_default_context(cafile=tls["ssl_ca_certs"])
 
     async def scenario():
@@ -137,7 +137,9 @@ def test_a_client_over_the_limit_is_told_so(tmp_path, tls):
     run_for_real(scenario())
 
 
-def test_a_cluster_that_is_encrypted_by_its_secret_keeps_the_port_closed(tmp_path, monkeypatch):
+def test_cluster_that_encrypts_without_certificates_keeps_the_redis_port_closed(
+    tmp_path, monkeypatch
+):
     if encryption.HAS_TLS_PSK:
         monkeypatch.setenv(encryption.ENVIRONMENT, encryption.SECRET)
 

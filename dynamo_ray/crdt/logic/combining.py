@@ -10,7 +10,7 @@ from dynamo_ray.crdt.logic.value import Entry
 
 
 class Combination:
-    """The combined `edit`, and what each of its parts has removed."""
+    """Several edits merged into one `edit`, which can attribute each removal to its original."""
 
     def __init__(self, edits: Sequence[Edit]) -> None:
         self._edits = edits
@@ -30,7 +30,7 @@ class Combination:
         self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
 
     def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
-        """Return the entries that each edit removed, given the stored ones that `edit` removed."""
+        """Split the entries that the combined edit removed among the original edits."""
         shares: list[list[Entry]] = [[] for _ in self._edits]
         for at, entry in (*((self._remover_of(one), one) for one in removed), *self._superseded):
             assert at is not None

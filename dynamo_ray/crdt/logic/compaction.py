@@ -54,7 +54,7 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
 
 
 def _surplus_repeats(value: Value) -> list[Name]:
-    """Return the duplicate entries to drop if most are duplicates. Each node's newest stays.
+    """Return the ids of duplicate entries to drop, if there are many. Each node's newest stays.
 
     An addition reads nothing, so adding the same item again and again gives it ever more names.
     """

@@ -1,4 +1,4 @@
-"""How sets, dicts and flags are represented as entries, and how each change edits the entries.
+"""The representation of sets, dicts and flags as CRDT entries, and the edits that change them.
 
     item                        an item of a set: str, bytes or int
     ()                          a flag that is set
@@ -23,7 +23,7 @@ Field = bytes | frozenset[Item]
 """The content of a dict's field: a packed value or a set."""
 FLAG: Entry = ()
 ANYTHING = None
-"""The subject that all entries have."""
+"""The wildcard in `Edit.scope`, which covers every entry."""
 _ITEM_TYPES: set[type] = {str, bytes, int}
 _TUPLE_TYPES: dict[int, list[set[type]]] = {
     0: [],
@@ -45,14 +45,14 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return what a removal of `entry` can be about: the entry itself, its field, or anything."""
+    """Return the index keys for removals that may match `entry`: itself, its field, a wildcard."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
 
 
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
-    """Return the entries of any sibling that `edit` removes, even those that the merge lacks.
+    """Return the entries that `edit` removes, by id, searching each sibling and not their merge.
 
     An entry may be missing from a compaction only because it was thinned out, or because of a
     removal that has reached fewer than W nodes. A small change cannot rely on either.
@@ -65,7 +65,7 @@ def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
 
 
 def are_valid(entries: Collection[Any]) -> bool:
-    """Return whether all `entries` have one of the shapes above."""
+    """Return whether each decoded entry is a well-formed set item, dict field or flag."""
     if not (other_types := set(map(type, entries)) - _ITEM_TYPES):
         return True
     tuples = [entry for entry in entries if type(entry) is tuple]
@@ -87,7 +87,7 @@ def kind_of(entry: Entry) -> Kind:
 
 
 def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
-    """Return the kind as which to read `value`: `wanted`, unless all entries are of other kinds."""
+    """Return whether `value` reads as a set, dict or flag, preferring `wanted` if that fits."""
     kinds = set()
     for entry in value.entries():
         kinds.add(kind_of(entry))
@@ -155,7 +155,7 @@ def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
 
 
 def assign(fields: Mapping[str, Field], wall_ms: int) -> Edit:
-    """Return the edit that replaces all that a read finds in these fields."""
+    """Return the edit that assigns these dict fields, removing their observed values."""
     adds: list[Entry] = []
     for field, content in fields.items():
         if isinstance(content, bytes):

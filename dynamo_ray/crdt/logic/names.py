@@ -1,4 +1,4 @@
-"""Names of the entries of a shared value, and compact sets of names.
+"""Unique ids ("names") of the entries of a shared value, and compact sets of these ids.
 
 A name is a writer id and a number. An addition first writes a *reservation*: a put without content,
 whose dot grants it a block of numbers. A second put then stores the entries under these names.
@@ -17,7 +17,7 @@ from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot
 from dynamo_ray.core.versions.duplicate_puts import is_mark
 
 BLOCK = 1 << 20
-"""How many names one dot grants."""
+"""The number of entry ids that one put reserves."""
 
 Name = tuple[bytes, int]
 Span = tuple[int, int]
@@ -42,7 +42,7 @@ def union(*several: Iterable[Span]) -> Spans:
 
 
 def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
-    """Return the dot of a reservation, given the clock that its put returned.
+    """Return the dot (writer id, counter) that a put was assigned, given the clock it returned.
 
     Every dot in that clock is the put's own, unless it is in the put's `context`. There is none if
     a node recognised a retry of the put only by its duplicate-put marker.

@@ -37,7 +37,7 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether the addition that reserved this dot should read and compact the siblings."""
+    """Return whether an addition should also merge the key's siblings, judging by its counter."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
@@ -59,7 +59,7 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether a change may leave the renewal of `state`'s lifetime to another client.
+    """Return whether a writer may rely on another client to rewrite the value with a new TTL.
 
     It may not if the compacted value could be too large, because it must then fail with no effect.
     """
@@ -70,7 +70,7 @@ def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool
 
 
 def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
-    """Return how long to wait for another client's compaction: never until the value expires.
+    """Return the seconds to wait for another client's compaction, well within the value's TTL.
 
     `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
     """
@@ -80,12 +80,12 @@ def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
 
 
 def poll_s(state: State) -> float:
-    """Return the pause between reads while another client compacts `state`."""
+    """Return the seconds between polls while another client compacts the siblings in `state`."""
     return 0.01 + max(len(version.payload) for version in state.versions) / POLL_BYTES_PER_S
 
 
 def first_notice(state: State) -> Dot | None:
-    """Return the dot of the put with which a client announced that it compacts `state`, if any."""
+    """Return the version id of the earliest live announcement that a client is compacting."""
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
@@ -93,13 +93,13 @@ def first_notice(state: State) -> Dot | None:
 
 
 def retry_pause_s(refusals: int, most_siblings: int) -> float:
-    """Return the longest pause before a refused addition is repeated, or 0 if it should read."""
+    """Return the most seconds to wait after "too many siblings", or 0 to read the key instead."""
     is_usual = most_siblings >= 2 * COMPACTION_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
     return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
 
 
 def patience_s(state: State, wall_ms: int, chance: float) -> float:
-    """Return how long a refused change should wait for another client to compact `state`.
+    """Return the seconds to wait for another client's compaction after "too many siblings".
 
     `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
     """

@@ -21,7 +21,7 @@ class Change(Protocol):
     batch_key: Hashable
     edit: Edit
     size: int
-    """The bytes of the change's additions, if they were written alone."""
+    """The encoded size in bytes of the entries that the change adds."""
 
 
 C = TypeVar("C", bound=Change)
@@ -138,6 +138,6 @@ class _Subjects:
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
-    """Return (True, subject) for what `edit` adds, and (False, subject) for what it may remove."""
+    """Return (is added, item or field) for everything that `edit` adds or may remove."""
     added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
     return added | {(False, subject) for subject in edit.scope} if edit.removes else added

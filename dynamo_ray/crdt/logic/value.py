@@ -27,7 +27,7 @@ Entry = Hashable
 
 
 class Kind(IntEnum):
-    """The type that wrote a state. It decides only how a state without entries is shown."""
+    """The type of a shared value. The stored type matters only while the value is empty."""
 
     SET = 1
     DICT = 2
@@ -77,19 +77,19 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return the delta that adds `entries`, with unique names derived from the dot `reserved`."""
+    """Return a CRDT state that adds `entries`, with unique ids derived from `reserved`."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})
 
 
 def removal(kind: Kind, names: Iterable[Name]) -> Value:
-    """Return the change that removes the entries with these names."""
+    """Return a CRDT state that, once merged, removes the entries with these ids."""
     return having_seen(kind, ((writer, (number, number + 1)) for writer, number in names))
 
 
 def having_seen(kind: Kind, spans: Iterable[tuple[bytes, Span]]) -> Value:
-    """Return a state without entries that has seen the given spans of each writer id."""
+    """Return a CRDT state without entries whose causal context has these id ranges per writer."""
     by_writer = defaultdict(list)
     for writer, span in spans:
         by_writer[writer].append(span)

@@ -10,7 +10,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
 
 def reads_match_model(model: Model) -> Iterable[str]:
-    """Check that each read shows the additions that it includes, less those that it removes."""
+    """Check that each read returns what a reference observed-remove set gives for its versions."""
     for call in model.calls:
         if call.is_read and call.outcome == OK:
             due = shown(call.kind, model.read_by(call.read).live)
@@ -27,7 +27,7 @@ def additions_kept(model: Model) -> Iterable[str]:
 
 
 def removals_hold(model: Model) -> Iterable[str]:
-    """Check that no addition that an acknowledged removal has read is there in the end."""
+    """Check that items which an acknowledged removal observed are absent from the final value."""
     for call, final in _acknowledged(model):
         for text in sorted(map(str, model.removed_by(call, call.read) & final.live)):
             yield f"{text} is there in the end, although {call} removed it"
@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield each acknowledged call, and the events in its key after the recovery phase."""
+    """Yield each acknowledged call, with the changes that the final read of its key includes."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:

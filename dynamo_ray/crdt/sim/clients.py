@@ -97,7 +97,7 @@ class RecordingClient(AsyncClient):
 
 
 class RecordingQueue(ChangeQueue):
-    """Tells the client that makes a batch's requests which calls they belong to."""
+    """A change queue that records which simulated calls each batched write belongs to."""
 
     async def _write(
         self, changes: Sequence[QueuedChange], edit: Edit, timeout_s: float | None
@@ -108,7 +108,7 @@ class RecordingQueue(ChangeQueue):
 
 
 def _is_reservation(write: Write) -> bool:
-    """Return whether the put carries no change, but reserves names or announces a compaction."""
+    """Return whether the put only reserves entry ids or announces a compaction."""
     return write.value is not None and write.value[BODY_AT:] in (b"", b"\xdc\x00\x00")
 
 

@@ -21,7 +21,7 @@ class Assigned(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """Something that a call adds. `field` is "" in a set or flag.
+    """An item, field value or flag that a simulated call adds. `field` is "" outside a dict.
 
     `content` is an item, an assigned value, True for a flag, or None for "the field holds a set".
     """
@@ -31,7 +31,7 @@ class Fact(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A put other than a reservation. `read` is the latest read of its calls.
+    """A recorded put that changes or compacts a shared value. `read` is the get before it.
 
     `batch` has all calls that the client combined into it, in order of invocation.
     """
@@ -55,14 +55,14 @@ class SharedCall:
     adds: tuple[Fact, ...] = ()
     removes: Callable[[Fact], bool] | None = None
     number: int = 0
-    """Ascends in order of invocation."""
+    """The call's sequence number, in order of invocation."""
     invoked: int = 0
     ended: int = 0
     outcome: str = OPEN
     result: Any = None
     read: Read | None = None
     batch: tuple[SharedCall, ...] = field(default=(), repr=False)
-    """The calls with which it was last attempted, including itself."""
+    """The calls in the batch of this call's last attempt, including this call."""
     puts: list[Put] = field(default_factory=list)
 
     @property
@@ -126,7 +126,7 @@ def _field(contents: Sequence[int | Assigned | None]) -> Any:
 
 
 class Model:
-    """The events that each put and read of a run includes."""
+    """A reference model that tracks which additions and removals each put and read includes."""
 
     def __init__(self, history: History, calls: Sequence[SharedCall]) -> None:
         self.history, self.calls = history, calls
@@ -160,7 +160,7 @@ class Model:
 
 
 class SharedCounts(NamedTuple):
-    """How often the cases that matter for shared values occurred in a run."""
+    """Coverage counters of a simulated run with shared values."""
 
     changes: int = 0
     acknowledged: int = 0

@@ -13,7 +13,7 @@ from dynamo_ray.sim.virtual.world import World
 
 
 def draw_shared_plan(world: World) -> Plan:
-    """Return the seed's plan with clients of shared values in place of all other clients."""
+    """Draw the parameters of a simulated run whose only clients use shared values."""
     plan, rng = draw_plan(world), world.stream("shared")
     if not plan.changes and rng.random() < 0.25:
         plan = with_membership_changes(plan, rng)
@@ -40,7 +40,7 @@ def draw_shared_plan(world: World) -> Plan:
 
 @contextmanager
 def planned_policy(plan: Plan) -> Iterator[None]:
-    """Replace those constants of the compaction policy that the plan sets."""
+    """Temporarily override the compaction thresholds with those of the simulated run."""
     before = policy.COMPACTION_PERIOD, policy.SMALL_BYTES
     if plan.compaction_period is not None:
         policy.COMPACTION_PERIOD = plan.compaction_period

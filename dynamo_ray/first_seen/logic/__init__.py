@@ -1,1 +1,1 @@
-"""`exact.first_seen`: a log of added keys in exact keys, and a coordinator's cached index of it."""
+"""The logic of `first_seen`: a replicated log of added keys, and a coordinator's index of it."""

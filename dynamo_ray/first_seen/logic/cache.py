@@ -22,7 +22,7 @@ class LogCache:
         return sum(LOG_BYTES + log.size for log, _ in self._logs.values())
 
     def use(self, identity: tuple[bytes, int], now: float) -> ChecksummedLog:
-        """Return the set that `identity` names: its log's prefix, and the version of its id."""
+        """Return the cached set, or a new one. `identity` is (key prefix, version of its id)."""
         cached = self._logs.pop(identity, None)
         log = cached[0] if cached else ChecksummedLog(*identity, self._value_bytes)
         self._logs[identity] = log, now

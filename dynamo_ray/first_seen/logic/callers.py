@@ -1,4 +1,4 @@
-"""The identity of a `first_seen` call, and the rule that decides which call gets a key.
+"""The identity of a `first_seen` call, and the rule for which call sees a key as new.
 
     task (8 bytes) · u32 attempt · process (4 bytes) · call (8 bytes)
 
@@ -26,7 +26,7 @@ def named_caller(call_id: bytes) -> bytes:
 
 
 def takes_over(new: bytes, holder: bytes) -> bool:
-    """Return whether `new` belongs to a rerun of the task that holds a key, and so gets the key.
+    """Return whether the call `new` is from a retry of the Ray task that first added a key.
 
     The rerun then holds the key, so that its later calls find it taken, however they are batched.
     """

@@ -53,7 +53,7 @@ class _Held(NamedTuple):
 
 
 class ChecksummedLog:
-    """A coordinator's copy of one set. `prefix` names its log, `id_version` the id's version."""
+    """A coordinator's checksum-verified copy of a `first_seen` set stored under `prefix`."""
 
     def __init__(self, prefix: bytes, id_version: int, value_bytes: int) -> None:
         self.prefix = prefix
@@ -91,7 +91,7 @@ class ChecksummedLog:
         return self._ask(Waiter(to, entry, deadline))
 
     def advance(self, now: float) -> list[Effect]:
-        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
+        """Return the reads, writes and replies now due. Call this after events and on ticks."""
         effects: list[Effect] = [*self._ready(self._log.expire(now))]
         if self._is_damaged or not self._knows_record:
             return effects if self._has_requests else [*effects, *self._start()]
@@ -166,7 +166,7 @@ class ChecksummedLog:
         return self._release()
 
     def on_checksum_failed(self, refusal: Refused) -> list[Reply[Respond]]:
-        """Refuse the held requests, because a WriteChecksum failed or has an unknown outcome."""
+        """Fail the requests that await a checksum write, which failed or has an unknown outcome."""
         self._writing, self._knows_record = None, False
         return self._refuse_held(refusal)
 

@@ -1,4 +1,4 @@
-"""The stored form of a log's checksum record, which says what the log must hold at least.
+"""The stored record of a log's length and checksum, which reveals lost or altered segments.
 
     u8 format = 1 · u64 number of segments · their checksum (16 bytes) · u64 version of the set's id
     · checksum of the log's prefix and the fields before (16 bytes)

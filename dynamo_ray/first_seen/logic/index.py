@@ -1,4 +1,4 @@
-"""A compact map from the digests of keys to the callers that hold them.
+"""A compact map from each key's digest to the id of the call that added the key.
 
 A dict would take four times the memory, and would block the coordinator for seconds whenever it
 grows. This table uses linear hashing (Litwin, 1980), so it grows by one bucket at a time. A bucket
@@ -21,7 +21,7 @@ HASH_BYTES = 4  # the first bytes of a digest, little-endian, choose its bucket
 class KeyIndex:
     def __init__(self) -> None:
         self.count = 0
-        """The number of records. A key that a rerun has taken over has several."""
+        """The number of records. A key that a retried task added again has several."""
         self._buckets = [bytearray()]
         self._callers = bytearray()
 
@@ -31,7 +31,7 @@ class KeyIndex:
         return self.count * RECORD_BYTES + len(self._callers)
 
     def holders(self, digests: Sequence[bytes]) -> list[bytes | None]:
-        """Return for each key's digest the id of the call that was granted it, or None."""
+        """Return for each key's digest the id of the call that added it, or None."""
         holders: list[bytes | None] = []
         for digest, bucket in zip(digests, self._buckets_of(digests), strict=True):
             at = bucket.rfind(digest)

@@ -1,4 +1,4 @@
-"""The exact keys in which a set is stored. All of them begin with PREFIX.
+"""The linearizable keys in which a `first_seen` set is stored. All begin with PREFIX.
 
     id:NAME                 the set's id, which names its log
     log:HASH:ID:NUMBER      a segment (segments.py)
@@ -40,5 +40,5 @@ def needs_checksum(log: bytes) -> bool:
 
 
 def set_of_log(key: bytes) -> bytes:
-    """Return the hash of the name of the set to whose log the key belongs."""
+    """Extract the hash of the set's name from the key of a log segment."""
     return key.removeprefix(LOG_PREFIX).partition(b":")[0]

@@ -120,7 +120,7 @@ class SeenLog(Generic[To]):
         return replies
 
     def advance(self, now: float) -> list[Read | Append | Reply[To]]:
-        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
+        """Return the reads, writes and replies now due. Call this after events and on ticks."""
         effects: list[Read | Append | Reply[To]] = [*self.expire(now)]
         if not self._waiting or self.has_request:
             return effects

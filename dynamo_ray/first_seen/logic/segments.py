@@ -1,4 +1,4 @@
-"""The stored form of a set's log. Each segment is one exact key, which is written once.
+"""The stored form of a set's log. Each segment is one linearizable key, written once.
 
 key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
 value    u8 format = 1, then for each entry: caller (24 bytes) · u32 count · the digests

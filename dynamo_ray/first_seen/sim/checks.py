@@ -11,13 +11,13 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """Some keys that one caller adds, in as many calls as it takes."""
+    """The keys of one simulated `first_seen` call, and the answers to it and its retries."""
 
     client: str
     keys: list[int]
     invoked: int
     answered: int | None = None
-    """The time of the first answer."""
+    """The virtual time of the first answer, in microseconds."""
     answers: list[list[bool]] = field(default_factory=list)
     """The answer to each repetition that succeeded."""
 
@@ -39,7 +39,7 @@ def granted_at_most_once(batches: Sequence[Batch]) -> Iterable[str]:
 
 
 def granted_in_time(batches: Sequence[Batch], may_refuse: bool) -> Iterable[str]:
-    """Check that each key is granted, to a call that began before any answer about that key."""
+    """Check that a key is reported as seen only if an earlier or concurrent call added it."""
     since: dict[int, int] = {}
     for batch in batches:
         # A call without an answer may have been granted any of its keys.

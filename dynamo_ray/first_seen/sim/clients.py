@@ -54,7 +54,7 @@ class FirstSeenWorkload:
             worker.start(self._run(worker))
 
     def final_check(self) -> None:
-        """Repeat the calls that have no answer, then name all keys in a log loaded afresh."""
+        """Retry the unanswered calls, then clear the coordinators' caches and query every key."""
         if not self.clients or self._has_lost_data:
             return
         for worker in self.clients:
@@ -70,7 +70,7 @@ class FirstSeenWorkload:
 
     @property
     def _has_lost_data(self) -> bool:
-        """True if the faults destroyed a majority's copies of exact keys."""
+        """True if the faults destroyed a majority of the replicas of some linearizable key."""
         return bool(self._exact.lost) or not self._exact.must_hold
 
     def _finish(self, worker: Worker, batches: list[Batch]) -> None:
@@ -162,7 +162,7 @@ class FirstSeenWorkload:
 
 
 def draw_first_seen_plan(world: World) -> Plan:
-    """Return the seed's plan with clients of `first_seen`, and one client of exact keys."""
+    """Draw a run's parameters, with `first_seen` clients and one client of linearizable keys."""
     plan, rng = draw_plan(world), world.stream("first seen")
     return replace(
         plan,

@@ -85,7 +85,7 @@ class Listing:
         self._last: Thread | None = None
 
     async def next_batch(self) -> list[CheckpointTuple]:
-        """Return further checkpoints; none only at the end."""
+        """Return the next batch of checkpoints, or an empty list at the end."""
         while self._left > 0 and (self._listings or await self._find_threads()):
             if batch := await self._listings[0].next_batch(min(self._left, BATCH_CHECKPOINTS)):
                 self._left -= len(batch)
@@ -118,7 +118,7 @@ class ThreadListing:
         self._before_id = query.before
 
     async def next_batch(self, most: int) -> list[CheckpointTuple]:
-        """Return at most `most` further checkpoints, and none only at the end."""
+        """Return up to `most` further checkpoints, or an empty list at the end."""
         attempts = Attempts(self._thread)
         while True:
             await attempts.next()

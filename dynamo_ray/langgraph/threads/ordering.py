@@ -16,7 +16,7 @@ Rank = tuple[str, int]  # an id, and how many places after it
 
 
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
-    """Return whether the end of the log is the right place for a checkpoint of unknown age.
+    """Return whether an imported or rewritten checkpoint can count as the thread's newest.
 
     `stored` holds its id and its parent's, if they are in the log already.
     """

@@ -1,4 +1,4 @@
-"""A listing of a thread's pages, newest first, that goes only as far back as a reader needs."""
+"""Lists a thread's pages (batches of older checkpoints) lazily, newest first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pure functions that decide what stays in a thread's head, and what gets keys of its own.
+"""Pure functions that split a thread's log between its mutable head record and immutable keys.
 
 `flush` depends only on the head, and every commit applies it first. So all writers that start from
 one head write the same pages, and a writer that is interrupted leaves only pages that the next
@@ -40,7 +40,7 @@ class Appended(NamedTuple):
 
 
 def append(head: Head, drafts: Iterable[Entry]) -> Appended:
-    """Add as many of `drafts` to the head as fit in one commit, and at least one."""
+    """Append to a thread's head record as many entries as fit in one commit, at least one."""
     entries: list[Entry] = []
     values: dict[BlobRef, bytes] = {}
 
@@ -70,7 +70,7 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
 
 def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
-    """Move older entries to pages if that is due. Return the new head, and the pages by key."""
+    """Move old entries out of a full head record. Return the new head and the keys to write."""
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]

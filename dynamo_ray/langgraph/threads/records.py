@@ -20,7 +20,7 @@ ROOT = ""  # the namespace of the outermost graph
 
 
 class BlobRef(NamedTuple):
-    """A reference to a large value: the `number`th that the run of `epoch` has stored."""
+    """A reference to a separately stored value, by the writing run's epoch and a serial number."""
 
     epoch: int
     number: int
@@ -114,7 +114,7 @@ def large_values(entry: Entry) -> list[BlobRef]:
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
-    """Return the entry with `change` applied to each of its bodies."""
+    """Return the entry with `change` applied to each serialized value or reference in it."""
     if isinstance(entry, WritesEntry):
         return entry._replace(body=change(entry.body))
     channels = {name: change(body) for name, body in entry.channels.items()}
@@ -149,7 +149,7 @@ def encode_page(entries: Sequence[Entry]) -> bytes:
 
 
 def size_of(entries: Entry | Sequence[Entry]) -> int:
-    """Return the stored size of an entry or a list of entries."""
+    """Return the encoded size in bytes of a log entry or a list of entries."""
     if isinstance(entries, CheckpointEntry | WritesEntry):
         return len(pack(_fields_of(entries)))
     return len(pack([_fields_of(entry) for entry in entries]))
@@ -187,7 +187,7 @@ def _fields_of(entry: Entry) -> tuple[Any, ...]:
 
 
 def _entry_from(fields: tuple[Any, ...]) -> Entry:
-    """Rebuild an entry. The two kinds differ in their number of fields."""
+    """Decode a checkpoint entry or a writes entry, which differ in their number of fields."""
     kind = WritesEntry if len(fields) == len(WritesEntry._fields) else CheckpointEntry
     return with_bodies(kind(*fields), _body_from)
 

@@ -1,4 +1,4 @@
-"""Reading a thread as of one head. Pages are fetched only when needed, and each at most once."""
+"""Reads a consistent snapshot of a thread. Older checkpoints are fetched lazily, and once."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class Snapshot:
     async def find(
         self, namespace: str, checkpoint_id: str, reads_ahead: bool = False
     ) -> CheckpointEntry | None:
-        """Return a checkpoint by its id, even if it is hidden."""
+        """Return a checkpoint by id, even a deleted one that is kept for its descendants."""
         await self.fetch([checkpoint_id], reads_ahead)
         return self._checkpoints.get((namespace, checkpoint_id))
 
@@ -139,7 +139,7 @@ class Snapshot:
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
-        """Read the large values among `bodies` for `bytes_of`, and forget all others."""
+        """Fetch and cache the separately stored values among `bodies`, replacing the last cache."""
         wanted = {body for body in bodies if isinstance(body, BlobRef)}
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area

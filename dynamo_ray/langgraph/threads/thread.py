@@ -26,7 +26,7 @@ LISTED_THREADS = 100
 
 
 class State(NamedTuple):
-    """A head with the version of its key. A thread without a key has an empty head at version 0."""
+    """A thread's head record and its key's version, which is 0 if the thread does not exist."""
 
     head: Head
     version: int
@@ -100,11 +100,11 @@ class Thread:
         await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
 
     async def turn_holder(self) -> str:
-        """Return the token of the turn whose lease is in force, or "" if there is none."""
+        """Return the token of the current holder of the thread's lock, or "" if it is free."""
         return ((await self.connection.get(self.keys.turn)).value or b"").decode()
 
     async def collect_garbage(self) -> State:
-        """Delete all garbage of the thread. Return the state by which it was judged."""
+        """Delete the thread's unreferenced keys. Return the state that was read to find them."""
         listed = await self.connection.keys(self.keys.data)
 
         async def delete(state: State) -> State:
@@ -119,7 +119,7 @@ class Thread:
         return await self.reading(delete)
 
     async def finish_removal(self) -> State:
-        """Delete the garbage, and record that. After a conflict, the next run does it again."""
+        """Delete the keys left by a deletion, prune or copy, and clear the `has_garbage` flag."""
         state = await self.collect_garbage()
         if await self.delete_if_vacant(state):
             return State(self.empty_head(), 0)
@@ -137,7 +137,7 @@ class Thread:
         return await self.connection.delete_if(self.keys.head, state.version)
 
     async def clean_up(self, state: State) -> State:
-        """Delete what interrupted writers have left. Sends no request if there can be nothing."""
+        """Delete the keys that interrupted writers left. Sends no request if there can be none."""
         if state.head.has_garbage:
             return await self.finish_removal()
         head = state.head
@@ -152,7 +152,7 @@ class Thread:
         return state
 
     async def _renew_data(self, head: Head) -> None:
-        """Make sure that the thread's pages and large values outlive a head that is written now."""
+        """Extend the TTLs of the thread's data keys, so that they outlive its head record."""
         if head.ttl_s is None or not (head.flush_count or head.has_large_values):
             return
         now = runtime.monotonic()
@@ -183,7 +183,7 @@ class Threads:
         return Thread(self._connection, self._prefix, str(thread_id), self._ttl_s)
 
     async def after(self, last: Thread | None) -> list[Thread]:
-        """Return the next threads in the order of their keys; none only at the end."""
+        """Return the next batch of threads in key order, or an empty list at the end."""
         after = None if last is None else last.keys.head
         while keys := await self._connection.keys(
             heads_prefix(self._prefix), after, LISTED_THREADS

@@ -20,7 +20,7 @@ class Transcripts:
         self._messages: dict[str, list[Any]] = {}
 
     def resolve(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Return the checkpoint with all messages in place of each addition to a transcript."""
+        """Return the checkpoint with each incremental transcript update expanded to a full list."""
         values = {
             # The class is private, so importing it could break with any release.
             name: self._extended(value) if type(value).__name__ == "_TranscriptWrite" else value

@@ -30,7 +30,7 @@ def _wanted(words: Words) -> set[bytes]:
 
 
 def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
-    """Return the work that counts the keys, if INFO needs it."""
+    """Return an async function that refreshes the key count, if this INFO command needs it."""
     wanted, count = _wanted(words), session.server.key_count
     # Some clients send a plain INFO whenever they connect, which must not list all keys.
     is_asked = wanted & {b"keyspace", b"all", b"everything"} or (
@@ -41,7 +41,7 @@ def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]
 
 
 def info(session: Session, words: Words) -> Text:
-    """Describe this coordinator, and the keys as of their last count."""
+    """Answer INFO with this coordinator's statistics and the cached key count."""
     wanted, sections = _wanted(words), _sections(session.server)
     if (keys := session.server.key_count.latest) is not None:
         sections[b"keyspace"] = {"db0": f"keys={keys}"} if keys else {}
@@ -98,7 +98,7 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
 
 
 def memory(session: Session, words: Words) -> Plan:
-    """MEMORY USAGE: an estimate of the bytes that a key takes at each of its owners."""
+    """MEMORY USAGE: an estimate of the bytes that a key takes on each of its replicas."""
     match [word.upper() for word in words[1:6]]:
         case [b"USAGE", _] | [b"USAGE", _, b"SAMPLES", _]:
             return Plan([Step(words[2], _usage, (), False)])

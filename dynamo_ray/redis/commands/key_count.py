@@ -1,4 +1,4 @@
-"""The number of keys that INFO shows. Counting lists all keys, so its share of time is limited."""
+"""The cached key count for INFO. Counting lists all keys, so it is rate-limited."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class KeyCount:
         return self._task is None and runtime.monotonic() >= self._due_at
 
     async def refresh(self) -> None:
-        """Begin a count if one is due, and wait a moment for its end."""
+        """Start recounting the keys if that is due, and wait up to WAIT_S seconds for it."""
         if self.is_due:
             self._task = asyncio.get_running_loop().create_task(self._count())
             await asyncio.wait([self._task], timeout=WAIT_S)

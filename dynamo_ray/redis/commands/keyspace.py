@@ -117,7 +117,7 @@ async def flush(session: Session, words: Words) -> Reply:
 
 
 async def copy(session: Session, words: Words) -> int:
-    """Read the source, then write the destination. Only each of the two is atomic."""
+    """COPY: an atomic read of the source, then a separate atomic write of the destination."""
     replaces, rest = False, iter(words[3:])
     for word in rest:
         if word.upper() == b"REPLACE":

@@ -1,4 +1,4 @@
-"""A coordinator's cache of Lua scripts, which checks each script that it takes."""
+"""A coordinator's cache of Lua scripts, which checks their size and syntax when loading them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ScriptCache:
         self._size = 0
         self._has_lua = False
         self.ignores_shared_until = 0.0
-        """The time at which all scripts that were shared before SCRIPT FLUSH have expired."""
+        """The monotonic time until which SCRIPT FLUSH hides scripts stored in the cluster."""
 
     def load(self, source: bytes, budget: Budget) -> bytes:
         """Check a script unless it is cached, and return its SHA-1."""

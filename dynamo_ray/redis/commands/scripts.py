@@ -60,7 +60,7 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
 
 
 def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
-    """Return the work that looks for an unknown script among those that were loaded elsewhere."""
+    """Return an async function that fetches the script from the cluster, if it is not cached."""
     cache, digest = session.server.scripts, words[1]
     if len(digest) != SHA1_DIGITS or cache.find(digest) is not None:
         return None

@@ -51,14 +51,14 @@ class Role(Enum):
 class Command(NamedTuple):
     name: str
     arity: int
-    """The number of words including the name, or minus the least number."""
+    """Redis' arity: the argument count including the name, or -n for "at least n"."""
     role: Role
     function: Callable[..., Any]
     writes: bool = READS
     keys: tuple[int, int, int] = NO_KEYS
     """The positions of the first and the last key, and the distance between keys."""
     prepare: Callable[[Session, Words], Callable[[], Awaitable[None]] | None] | None = None
-    """Given the session and the words, it may return work to await first. MULTI skips that."""
+    """An optional hook that returns work to await before the command. MULTI skips it."""
 
     @property
     def is_on_keys(self) -> bool:

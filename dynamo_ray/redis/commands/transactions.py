@@ -109,7 +109,7 @@ def _join_guarded(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -
 
 
 def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
-    """Return the reply of EXEC. This runs the commands that have no keys."""
+    """Assemble EXEC's reply from the per-key replies, running keyless commands on the way."""
     joined: list[Reply] = []
     budget.release()  # the steps' replies count again as part of the joined ones
     try:

@@ -1,1 +1,1 @@
-"""How Redis commands become reads and conditional writes of exact keys."""
+"""The logic that turns Redis commands into reads and conditional writes of linearizable keys."""

@@ -15,7 +15,7 @@ NO_WRITE = Write(Kind.GET)
 
 
 class Row:
-    """An operation on an exact key, and the jobs that wait for its result."""
+    """One key's operation in a batched request, and the Redis commands that await its result."""
 
     __slots__ = ("holds_key", "is_shortcut", "jobs", "key", "write")
 
@@ -30,6 +30,6 @@ class Row:
         self.key = key
         self.jobs = jobs
         self.holds_key = holds_key
-        """True if later jobs that write the key wait for this row."""
+        """True if later commands that write the key must wait for this operation."""
         self.write = write
         self.is_shortcut = is_shortcut

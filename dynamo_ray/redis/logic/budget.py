@@ -33,7 +33,7 @@ ITEM_BYTES = 256  # more than an item's memory, because it also bounds the time 
 # While all budgets together hold more than the first number, each may hold only the second.
 CROWDED = (512 * MIB, 16 * MIB), (768 * MIB, 64 * 1024)
 Cost = tuple[int, float, float]
-"""Bytes, CPU time, and the part of that time that went to scripts."""
+"""Bytes of memory, CPU seconds, and the part of those seconds spent in Lua scripts."""
 
 
 class OverBudget(Refusal):
@@ -45,7 +45,7 @@ class OverBudget(Refusal):
 
 
 class Budgets:
-    """The limits that the budgets of one coordinator share.
+    """The CPU and memory accounting that all Redis commands of one coordinator share.
 
     `clock` returns the CPU time in seconds. `in_next_turn` schedules a call in the event loop.
     """
@@ -56,7 +56,7 @@ class Budgets:
         self.clock = clock
         self.held_bytes = 0
         self.turn = 0
-        """The number of the current turn of the event loop, among those with any work."""
+        """A counter of the event-loop iterations that did any Redis work."""
         self._in_next_turn = in_next_turn
         self._began: float | None = None  # the clock at this turn's first work
         self._scripts_s = 0.0
@@ -65,7 +65,7 @@ class Budgets:
         self._heard_before: set[object] = set()  # in this turn
 
     def turn_s(self, now: float) -> float:
-        """Return the CPU time of this event-loop iteration, charged to a budget or not."""
+        """Return the CPU seconds used so far in this event-loop iteration, including scripts."""
         if self._began is None:
             self._began = now
             self._in_next_turn(self._end_turn)
@@ -145,7 +145,7 @@ class Budget:
         return None if self._excess is None else OverBudget(*self._excess)
 
     def check(self) -> None:
-        """Raise OverBudget if no further work may begin."""
+        """Raise OverBudget if the command has exceeded its CPU or memory limit."""
         now = self._all.clock() if self._depth else self._since
         running_s = now - self._since
         if self._excess or self._cpu_s + running_s > self._max_s + self._round_trips_s:
@@ -197,12 +197,12 @@ class Budget:
         self.script_s -= script_s
 
     def grant(self, keys: int) -> None:
-        """Add CPU time for a command's next keys, in a new iteration of the event loop."""
+        """Allow a multi-key command more CPU time for its next `keys` keys."""
         self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S - self._round_trips_s)
         self._round_trips_s = 0.0
 
     def extend(self, commands: int) -> None:
-        """Add CPU time for each command of a transaction, whose size limit bounds the total."""
+        """Raise a transaction's CPU limit in proportion to its number of commands."""
         self._max_s += commands * COMMAND_S
 
     def release(self) -> None:
@@ -220,7 +220,7 @@ class Budget:
 
 
 def size_of(reply: Any, most: int) -> int:
-    """Return the bytes that a reply counts as. Counting stops soon after they exceed `most`."""
+    """Estimate a reply's memory in bytes. Counting stops soon after it exceeds `most`."""
     if isinstance(reply, (bytes, str)):
         return ITEM_BYTES + len(reply)
     size = ITEM_BYTES

@@ -28,11 +28,11 @@ class CommandError(Exception):
 
 
 class Refusal(CommandError):
-    """An error for something that Redis would do. It cancels a whole script or transaction."""
+    """An error for a request that only real Redis supports. It aborts a script or transaction."""
 
 
 class Write(NamedTuple):
-    """An operation that changes an exact key. `expiry_ms` is a Unix time, 0 for never, or KEEP."""
+    """A write to a linearizable key. `expiry_ms` is a Unix time, 0 for never, or KEEP."""
 
     kind: Kind
     value: bytes | None = None
@@ -41,7 +41,7 @@ class Write(NamedTuple):
 
 
 class NeedsRead(Exception):
-    """Raised if a command needs more of a key's state than its cell has.
+    """Raised if a command cannot go on until its key's value or metadata has been read.
 
     `shortcut` is an operation with which the key's owners can run the whole command instead.
     """
@@ -89,7 +89,7 @@ class Cell:
         version: int | None = None,
         left_ms: int = 0,
     ) -> None:
-        """Create a cell from the result of a get, or an unread cell if `version` is None."""
+        """Hold a key's state as a get returned it. `version` is None if the key was not read."""
         self.key, self._limits, self.now_ms = key, limits, now_ms
         self._knowledge = UNREAD if version is None else READ
         self._value, self._condition = value, version
@@ -100,7 +100,7 @@ class Cell:
     def inspected(
         cls, key: bytes, limits: Limits, now_ms: int, content: bytes | None, left_ms: int
     ) -> Cell:
-        """Create a cell from the result of an INSPECT."""
+        """Build a key's state from an INSPECT, a read that also returns the stored metadata."""
         value, version, ttl_ms, since, *_ = decode_content(content or b"")
         condition = if_absent_since(version) if value is None else version
         cell = cls(key, limits, now_ms, value, condition, left_ms)
@@ -141,14 +141,14 @@ class Cell:
 
     @property
     def left_ms(self) -> int | None:
-        """The remaining lifetime, or None if the key has no expiry or no value."""
+        """The remaining TTL in ms, or None if the key has no expiry or no value."""
         if self.value is None or not self._expiry_ms:
             return None
         return max(1, self._expiry_ms - self.now_ms)
 
     @property
     def expiry_ms(self) -> int | None:
-        """The Unix time in ms at which the value expires, or None as for `left_ms`."""
+        """The Unix time in ms at which the value expires, or None if it is absent or has no TTL."""
         if self.left_ms is None:
             return None
         if self._knowledge != INSPECTED and not self._has_new_expiry:
@@ -166,13 +166,13 @@ class Cell:
 
     @property
     def is_own(self) -> bool:
-        """True if dynamo_ray keeps the key for itself."""
+        """True if the key is internal to dynamo_ray, so that Redis clients may not change it."""
         return is_own(self.key) or (may_be_own(self.key) and is_own_with(self.key, self.value))
 
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Ask the key's owners to run the command as the one operation `shortcut`, to save a read.
+        """Ask the replicas to run the command as the atomic operation `shortcut`, to save a read.
 
         This stops the command, unless the key has been read already. Its reply is then the sum for
         an ADD, and otherwise 1 or 0: whether the shortcut's condition was met.
@@ -204,7 +204,7 @@ class Cell:
             self.is_changed = self._has_new_expiry = True
 
     def put_own(self, value: bytes, expiry_ms: int) -> None:
-        """Set a key that the Redis port itself keeps."""
+        """Set an internal key, such as a cached script, which clients are not allowed to write."""
         self.check_size(len(value))
         self._value, self._expiry_ms = value, expiry_ms
         self.is_changed = self._has_new_expiry = True

@@ -1,4 +1,4 @@
-"""Translates the failures of operations on exact keys into Redis errors."""
+"""Translates the failures of operations on linearizable keys into Redis errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps and jobs: the units in which Redis commands run on a key."""
+"""Steps (a Redis command's work on one key) and jobs (steps that run atomically on one key)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ StepFunction = Callable[[Cell, Words], Any]
 
 
 class ClusterError(CommandError):
-    """The reply to a job that the key's owners have refused, or have not answered."""
+    """The error reply to commands that the key's replicas refused or did not answer."""
 
 
 class InternalError(CommandError):
-    """The reply to a job in which a step raised the unexpected exception `bug`."""
+    """The error reply to commands whose execution raised the unexpected exception `bug`."""
 
     def __init__(self, bug: Exception) -> None:
         super().__init__("ERR internal error, without effect; report it with the coordinator's log")
@@ -35,7 +35,7 @@ class Step(NamedTuple):
 
 
 def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
-    """Run steps on a cell in order, and return their replies, which may be errors.
+    """Run commands in order on one key's state, and return their replies, which may be errors.
 
     Raises NeedsRead or OverBudget.
     """
@@ -56,7 +56,7 @@ def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
 
 
 class Job:
-    """The steps of one connection on one key, which take effect atomically."""
+    """One connection's commands on one key, which take effect atomically."""
 
     __slots__ = (
         "_budget",
@@ -81,13 +81,13 @@ class Job:
         """The monotonic time after which no further attempt begins."""
         self.replies: list[Any] = []
         self.must_read = False
-        """True if the owners could not run the job's shortcut."""
+        """True if the replicas refused the single-operation form, so the key must be read."""
         self.needs_cluster_time = False
-        """True if the owners have refused an operation id of the job for its timestamp."""
+        """True if the replicas refused a write of this job for the timestamp in its id."""
         self.tries = 0
 
     def run(self, cell: Cell) -> None:
-        """Run the steps and set `replies`, or raise NeedsRead. Only the last run is charged."""
+        """Run the commands and set `replies`, or raise NeedsRead. A rerun refunds the last cost."""
         budget, saved, self.replies = self._budget, cell.save(), []
         if self._cost is not None:
             budget.refund(self._cost)

@@ -1,4 +1,4 @@
-"""Decides which exact keys are dynamo_ray's own.
+"""Decides which keys hold dynamo_ray's internal data, such as LangGraph threads.
 
 Redis clients may read them by name, but can neither list nor change them.
 """
@@ -28,11 +28,11 @@ def is_own(key: bytes) -> bool:
 
 
 def may_be_own(key: bytes) -> bool:
-    """Return whether the key belongs to dynamo_ray if it has a certain value."""
+    """Return whether the key's name looks internal, so that its value must decide."""
     return b"/" in key and kind_of(key) in AMBIGUOUS
 
 
 def is_own_with(key: bytes, value: bytes | None) -> bool:
-    """Return whether a key for which `may_be_own` holds belongs to dynamo_ray."""
+    """Return whether a key with an ambiguous name is internal, judging by its value."""
     kind = kind_of(key)
     return kind is not None and value is not None and is_value_of(kind, value)

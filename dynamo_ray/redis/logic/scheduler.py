@@ -62,7 +62,7 @@ class KeyQueue:
 
 
 class Scheduler:
-    """Runs jobs on exact keys. Finished jobs are appended to `finished`, with their replies."""
+    """Batches Redis commands into reads and writes. Answered jobs are appended to `finished`."""
 
     def __init__(self, client_id: bytes, limits: Limits) -> None:
         self.finished: list[Job] = []
@@ -287,7 +287,7 @@ class Scheduler:
         self._finish(row)
 
     def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
-        """Run an operation's jobs again from the start. It must have had no effect."""
+        """Retry the commands behind a read or write, which must have had no effect."""
         if not self._drop_late(row, error_if_late):
             return
         for job in row.jobs:

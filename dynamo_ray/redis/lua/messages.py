@@ -36,7 +36,7 @@ class Inputs(NamedTuple):
 
 
 class Exit(IntEnum):
-    """How a script has ended.
+    """The outcome of a Lua script, as its worker process reports it.
 
     The request is (CPU time left, source, Inputs or None to only compile). The answer is (outcome,
     its result, the key's `Cell.save()` if it has changed, CPU time used).
@@ -49,7 +49,7 @@ class Exit(IntEnum):
 
 
 def installed_code() -> str:
-    """Return a hash of the files that decide what the messages and the commands mean."""
+    """Return a hash of the Redis server's source files, to detect an upgrade on disk."""
     package, digest = Path(__file__).parents[2], sha256()
     for pattern in ("redis/**/*.py", "redis/lua/*.lua", "core/release.py"):
         for file in sorted(package.glob(pattern)):

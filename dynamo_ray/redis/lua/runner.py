@@ -46,7 +46,7 @@ def check_syntax(source: bytes, budget: Budget) -> None:
 def run(
     script: Script, keys: Words, arguments: Words, cell: Cell | None, limits: Limits, budget: Budget
 ) -> Reply:
-    """Run a script on the cell of its key, and return its reply. Raises NeedsRead or OverBudget.
+    """Run a Lua script on its key's state, and return its reply. Raises NeedsRead or OverBudget.
 
     As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
     uses something unsupported, is stopped without effect, and cannot catch that.
@@ -65,7 +65,7 @@ def run(
 
 
 def _outcome(source: bytes, inputs: Inputs | None, budget: Budget) -> tuple[Reply, Any]:
-    """Return the reply and the key's new state. Raises Refusal or NeedsRead if it was stopped."""
+    """Run or compile a script. Return (reply, key's new state), or raise Refusal or NeedsRead."""
     left_s = MAX_SCRIPT_S - budget.script_s
     if left_s <= 0:
         raise Refusal(STOPPED)

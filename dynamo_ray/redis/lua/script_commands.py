@@ -21,7 +21,7 @@ _NO_BUDGET = Budget(Budgets(lambda: 0.0, lambda _: None))  # the process has a t
 
 
 class ScriptCommands:
-    """A script's counterpart of a Session, with as much of it as the allowed commands use."""
+    """Executes a Lua script's `redis.call`s, acting as a minimal Session for the commands."""
 
     def __init__(
         self, cell: Cell | None, may_write: bool, limits: Limits, wall_s: Callable[[], float]

@@ -28,7 +28,7 @@ _CONTROLS = bytes([*range(32), 127]).translate(None, b"\b\f\n\r\t")  # JSON need
 
 
 class ConversionError(Exception):
-    """Raised for a value that has no counterpart."""
+    """Raised for a value that cannot be converted between Lua and a Redis reply or JSON."""
 
 
 class LuaValues:

@@ -36,7 +36,7 @@ class WorkerEndedError(Exception):
 
 
 class ForkServer:
-    """A child process with at most one worker. Both end when this process does."""
+    """A child process that forks one Lua worker at a time. Both end when this process does."""
 
     def __init__(self) -> None:
         if installed_code() != LOADED_CODE:

@@ -1,4 +1,4 @@
-"""Simulated Redis clients, which speak RESP to the coordinators and share the exact keys."""
+"""Simulated Redis clients, which use the same linearizable keys as the simulated Python clients."""
 
 from __future__ import annotations
 

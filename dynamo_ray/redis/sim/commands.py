@@ -64,7 +64,7 @@ class RedisCommands:
         return await self.run(self._rng.choice([*[self.get] * 3, *writes, *compound]), key)
 
     async def run(self, command: Callable[[ExactCall], Awaitable[None]], key: bytes) -> ExactCall:
-        """Run one of the commands below on `key`, and return its record."""
+        """Run `command`, a method of this class, on `key`, and return its record in the history."""
         one = ExactCall(self._name, key, Kind.GET, called=self._channel.now_us, is_redis=True)
         self._history.of.setdefault(key, []).append(one)
         try:
@@ -139,7 +139,7 @@ class RedisCommands:
             self._as_read(one, old)
 
     async def _write_and_delete(self, key: bytes) -> None:
-        """Sometimes change the watched key and delete it, which leaves an absent key as it was."""
+        """Sometimes set and delete the watched key, to test that WATCH notices an ABA change."""
         if self._rng.random() < 0.2:
             for command in (self.set, self.delete):
                 if not (await self.run(command, key)).is_done:
@@ -153,7 +153,7 @@ class RedisCommands:
             self._as_read(one, None)
 
     async def _reply(self, *commands: Command) -> Any:
-        """Return the reply to the last command. Raises an error that is, or is in, that reply."""
+        """Send a pipeline and return its last reply. Raises any error found in that reply."""
         *_, reply = await self._channel.send(*commands)
         for part in reply if isinstance(reply, list) else [reply]:
             if isinstance(part, ErrorReply):

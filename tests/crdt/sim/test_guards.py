@@ -157,11 +157,11 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
+def test_simulator_detects_each_disabled_safeguard_of_shared_values(guard, first_seed):
     guard.check(first_seed)
 
 
-def test_naming_entries_by_their_own_put_fails_only_if_puts_are_minted_twice(monkeypatch):
+def test_entry_ids_without_a_reservation_work_if_no_put_is_applied_twice(monkeypatch):
     entries_are_named_by_their_own_put(monkeypatch)
     result = run_seed(
         1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False

@@ -18,7 +18,7 @@ SMALL = Plan(clients=0, shared_clients=2, think_us=20 * MS, small_bytes=0)
 
 
 @pytest.mark.timeout(0)
-def test_every_seed_keeps_every_rule_of_shared_values(seeds):
+def test_random_fault_schedules_violate_no_invariant_of_shared_values(seeds):
     results = [run_shared_seed(seed) for seed in range(max(10, len(seeds) // 4))]
     assert [result.report() for result in results if not result.ok] == []
     total = SharedCounts(*map(sum, zip(*(result.shared for result in results), strict=True)))
@@ -26,12 +26,12 @@ def test_every_seed_keeps_every_rule_of_shared_values(seeds):
     assert total.changes / 3 < total.acknowledged < total.changes
 
 
-def test_node_may_mint_a_retry_whose_unsynced_record_it_lost_in_a_power_loss():
+def test_node_may_apply_a_retried_put_again_after_losing_it_in_a_power_loss():
     result = run_shared_seed(189, burst_share=0.0)
     assert result.ok, result.report()
 
 
-def test_single_copy_survives_the_loss_of_the_target_while_its_transfer_is_published():
+def test_only_replica_survives_the_loss_of_the_target_node_at_the_end_of_a_transfer():
     result = run_shared_seed(516, burst_share=0.0)
     assert result.ok, result.report()
 

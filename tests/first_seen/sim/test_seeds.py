@@ -15,12 +15,12 @@ from dynamo_ray.sim.run import run_first_seen_seed, run_seed
 
 @pytest.mark.extended
 @pytest.mark.timeout(0)
-def test_every_seed_grants_each_key_once(seeds):
+def test_each_key_is_reported_as_new_once_under_random_faults(seeds):
     results = [run_first_seen_seed(seed) for seed in range(max(4, len(seeds) // 20))]
     assert [result.report() for result in results if not result.ok] == []
 
 
-def test_workload_finds_a_coordinator_that_ignores_a_conflict(monkeypatch):
+def test_simulator_detects_a_coordinator_that_ignores_a_conflicting_log_append(monkeypatch):
     on_appended = log.SeenLog.on_appended
     monkeypatch.setattr(log.SeenLog, "on_appended", lambda self, _: on_appended(self, True))
     plan = Plan(clients=0, first_seen_clients=3, embedded=3, operations=4)
@@ -49,7 +49,7 @@ def test_only_a_damaged_set_may_leave_a_call_without_an_answer():
     assert not all(one.ok for one in check_first_seen(batches, [], False))
 
 
-def test_workload_finds_an_intact_set_that_is_reported_as_damaged(monkeypatch):
+def test_simulator_detects_an_intact_set_that_is_reported_as_damaged(monkeypatch):
     async def refuse(*_, **__):
         raise BadRequestError(DAMAGED.text)
 

@@ -177,7 +177,7 @@ GUARDS = (
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_redis_commands_are_right_only_with_their_guard(guard, first_seed):
+def test_simulator_detects_each_disabled_safeguard_of_redis_commands(guard, first_seed):
     result = guard.check(first_seed)
     assert result.exact.by_redis > (5 if guard.schedule else guard.plan.operations)
     assert not result.exact.undecided
