@@ -125,7 +125,7 @@ class Attempts(Generic[C]):
                 # A failed condition is final if the owners stored it, which they do for a retry
                 # (`again`), or if no other attempt can still take effect.
                 is_alone = len(self._tried) == 1 or not self._maybe_applied
-                reply = mask_rejections(reply, request.again or is_alone)
+                reply = reply if request.again or is_alone else mask_rejections(reply)
         if isinstance(reply, Refused) and isinstance(request, ClientGet | ClientPut):
             if is_too_new(reply.code, request):
                 return self._on_too_new(request.options)
@@ -158,8 +158,7 @@ class Attempts(Generic[C]):
     def on_silence(self, silent: C, reachable: Sequence[C] = ()) -> Effects[C]:
         """Try another coordinator in parallel, because the coordinator `silent` has not replied.
 
-        `reachable` lists the coordinators that the client can reach now, which may include new
-        ones.
+        `reachable` lists the coordinators that the client can reach now, including new ones.
         """
         if self.answered or self._unmarked is not None or self._retried_rows is not None:
             return self.on_deadline()  # there is a reply already, so do not wait for a better one

@@ -72,14 +72,12 @@ def count_of(reply: Any) -> int:
     return len(getattr(reply, COLUMNS[type(reply)][0]))
 
 
-def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
-    """Mark the rejected linearizable writes in `reply` as "outcome unknown", unless `are_final`.
+def mask_rejections(reply: ExactDone) -> ExactDone:
+    """Mark the rejected linearizable writes in `reply` as "outcome unknown".
 
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
     flight and could still succeed.
     """
-    if are_final:
-        return reply
     failed = {failure.index for failure in reply.failures}
     rows = [row for row, outcome in enumerate(reply.outcomes) if outcome != Outcome.DONE]
     uncertain = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]

@@ -28,13 +28,7 @@ from dynamo_ray.core.coordination.owner_calls import (
     ToNode,
 )
 from dynamo_ray.core.coordination.put import Put
-from dynamo_ray.core.coordination.requests import (
-    GetRequest,
-    Group,
-    PutRequest,
-    RoutingContext,
-    request_of,
-)
+from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
@@ -197,7 +191,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
         get, deadline = ClientGet(keys), self._now + self._times.linger_s
-        for operation in self._split(QueuedRequest(REPAIRER, None, get, deadline))[1]:
+        for operation in self._split(QueuedRequest(REPAIRER, (), get, deadline))[1]:
             self._begin(operation)
 
     def _without_recent(
@@ -218,10 +212,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _operations(
         self, request: QueuedRequest, slow: frozenset[bytes]
     ) -> tuple[RowResults, list[Operation]]:
-        assert not isinstance(request.message, ClientExact)
-        results = request_of(request.message, self.routing, slow)
-        groups = results.groups
-        return results, [Operation(request, results, group, self.routing) for group in groups]
+        message, routing = request.message, self.routing
+        assert not isinstance(message, ClientExact)
+        if isinstance(message, ClientGet):
+            results: GetRequest | PutRequest = GetRequest(message, routing)
+        else:
+            results = PutRequest(message, routing, slow)
+        return results, [Operation(request, results, group, routing) for group in results.groups]
 
     def _start(self, operation: Operation) -> None:
         operation.begun_ms = self._wall_ms

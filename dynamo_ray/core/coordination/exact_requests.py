@@ -6,6 +6,7 @@ Each operation is forwarded to one owner, which acts as its proposer. Gets first
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
@@ -47,43 +48,26 @@ class RowGroup(KeyGroup):
     read: QuorumRead | None
 
 
+@dataclass(slots=True, eq=False)
 class OwnerRequest:
     """A coordinator's attempt to have one owner propose operations on linearizable keys."""
 
-    __slots__ = (
-        "again",
-        "group",
-        "informed",
-        "is_awaited",
-        "may_retry",
-        "node",
-        "pauses",
-        "reason",
-        "rows",
-        "tried",
-    )
-
-    def __init__(self, group: RowGroup, rows: Sequence[int]) -> None:
-        self.group = group
-        self.rows = rows
-        self.node = b""
-        # `again`: sent as a possible duplicate. `is_awaited`: no reply yet, and not suspected.
-        self.again = self.is_awaited = False
-        self.pauses = 0
-        self.begin_round()
-
-    def begin_round(self) -> None:
-        self.tried: frozenset[bytes] = frozenset()
-        self.informed: frozenset[bytes] = frozenset()  # owners with which views were exchanged
-        self.reason: Failure | None = None
-        self.may_retry = False  # some owner's refusal was only temporary
+    group: RowGroup
+    rows: Sequence[int]
+    pauses: int = 0
+    # These describe the current pass over the owners.
+    tried: frozenset[bytes] = frozenset()
+    informed: frozenset[bytes] = frozenset()  # owners with which views were exchanged
+    reason: Failure | None = None
+    may_retry: bool = False  # some owner's refusal was only temporary
+    # These are set when the request is sent.
+    node: bytes = b""
+    again: bool = False  # sent as a possible duplicate
+    is_awaited: bool = False  # no reply yet, and not suspected
 
     def next(self, rows: Sequence[int]) -> OwnerRequest:
-        following = OwnerRequest(self.group, rows)
-        following.tried, following.informed = self.tried, self.informed
-        following.reason, following.may_retry = self.reason, self.may_retry
-        following.pauses = self.pauses
-        return following
+        so_far = self.pauses, self.tried, self.informed, self.reason, self.may_retry
+        return OwnerRequest(self.group, rows, *so_far)
 
     def on_refused(self, failure: Failure) -> None:
         """Record why an owner refused, keeping the most serious reason to report to the client."""
@@ -111,8 +95,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         self._now, self._wall_ms = now, wall_ms
         for request in [request for request, at in self._paused.items() if at <= now]:
             del self._paused[request]
-            request.begin_round()
-            self._send_to_next(request)
+            self._send_to_next(OwnerRequest(request.group, request.rows, request.pauses))
         return self._effects()
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
@@ -135,7 +118,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         for epoch, rows in self._rows_by_epoch(results, results.left).items():
             weight = KEY_COST * len(rows) + sum(len(message.values[row] or b"") for row in rows)
             owners, reads = ring.owners(partitions[rows[0]]), sum(map(results.is_read, rows))
-            group = RowGroup(request, results, rows, owners, weight, reads)
+            group = RowGroup(request, results, rows, owners, weight, reads, request.deadline)
             group.epoch, group.read = epoch, None
             groups.append(group)
         return results, groups

@@ -85,15 +85,9 @@ class ExactResults(RowResults):
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
         assert not self.left
-        refused = [row for row, end in enumerate(self._outcomes) if end != Outcome.DONE]
+        refused = [row for row, outcome in enumerate(self._outcomes) if outcome != Outcome.DONE]
         if self.size(refused) > self._max_bytes:
             for row in refused:
                 self._values[row] = None
-        return ExactDone(
-            self._outcomes,
-            self._versions,
-            self._values,
-            self._left_ms,
-            self.clock,
-            tuple(sorted(self._failures)),
-        )
+        columns = self._outcomes, self._versions, self._values, self._left_ms
+        return ExactDone(*columns, self.clock, tuple(sorted(self._failures)))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable
+from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
@@ -18,6 +20,7 @@ BACKLOG_FACTOR = 16  # the keys in a full backlog, as a multiple of `limits.in_f
 SHARED_FOR_S = 60.0
 
 
+@dataclass(slots=True, eq=False)
 class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
@@ -25,35 +28,22 @@ class QueuedRequest:
     that have not started by the time `start_by` fail.
     """
 
-    __slots__ = ("client", "deadline", "message", "start_by", "steps", "to", "waiting")
-
-    def __init__(
-        self,
-        client: Hashable,
-        to: ReplyTo,
-        message: ClientRequest,
-        deadline: float,
-        start_by: float | None = None,
-        steps: TraceRecorder | None = None,
-    ) -> None:
-        self.client = client
-        self.to = to
-        self.message = message
-        self.deadline = deadline
-        self.start_by = deadline if start_by is None else start_by
-        self.steps = steps
-        self.waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
+    client: Hashable
+    to: ReplyTo
+    message: ClientRequest
+    deadline: float
+    start_by: float = inf
+    steps: TraceRecorder | None = None
+    waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
 
 
+@dataclass(slots=True, eq=False)
 class ClientQueue:
     """A client's waiting requests, and its remaining credit in the deficit round robin."""
 
-    __slots__ = ("client", "credit", "waiting")
-
-    def __init__(self, client: Hashable) -> None:
-        self.client = client
-        self.credit = 0
-        self.waiting: deque[QueuedRequest] = deque()
+    client: Hashable
+    credit: int = 0
+    waiting: deque[QueuedRequest] = field(default_factory=deque)
 
 
 class FairQueue:

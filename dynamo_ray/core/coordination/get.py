@@ -21,14 +21,11 @@ States = Sequence[bytes | None]
 
 
 class Get:
-    def __init__(
-        self, fetch: Fetch, route: Route, r: int, strict: bool = False, repair: bool = True
-    ) -> None:
+    def __init__(self, fetch: Fetch, route: Route, r: int, strict: bool = False) -> None:
         self._fetch = fetch
         self._route = route
         self._r = r
         self._strict = strict
-        self._repairs = repair
         self._stand_ins = StandIns(route)
         self._pending: set[bytes] = set()
         self._not_awaited: set[bytes] = set()
@@ -69,7 +66,7 @@ class Get:
             self._counted.add(node)
         if self._merged is not None and fetched.states != self._merged:
             before, self._merged = self._merged, merge_columns([self._merged, fetched.states])
-            pairs = zip(before, self._merged or (), strict=True)
+            pairs = zip(before, self._merged, strict=True)
             self.missed += [state for was, state in pairs if state is not None and state != was]
         return effects + self._check()
 
@@ -166,9 +163,8 @@ class Get:
         assert not self.answered, "a get has one answer"
         self.answered = True
         degraded = len(self._counted) < self._r
-        self._merged = merge_columns(list(self._answers.values()))
-        if self._merged is None:
-            self._merged = [None] * len(self._fetch.keys)
+        absent: States = [None] * len(self._fetch.keys)
+        self._merged = merge_columns(list(self._answers.values()) or [absent])
         failures: tuple[Failure, ...] = ()
         states: list[bytes | None] = list(self._merged)
         if degraded:
@@ -190,7 +186,7 @@ class Get:
     def _repair(self) -> list[OperationEffect]:
         assert self.answered and not self._pending
         merged = self._merged
-        if not self._repairs or merged is None:
+        if merged is None:
             return []
         effects: list[OperationEffect] = []
         for owner in self._route.owners:
@@ -210,10 +206,8 @@ class Get:
         )
 
 
-def merge_columns(columns: list[States]) -> list[bytes | None] | None:
+def merge_columns(columns: list[States]) -> list[bytes | None]:
     """Merge the nodes' replies, each a list of states, into one state per key."""
-    if not columns:
-        return None
     result = list(columns[0])
     for column in columns[1:]:
         if column == result:

@@ -83,10 +83,8 @@ class MintedKeys:
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
         if code == Code.OK:
             return PutOutcome(self._contexts, tuple(self._failures))
-        failures = [
-            *self._failures,
-            *(Failure(row, code, w, received, reason) for row in self.live),
-        ]
+        failures = [Failure(row, code, w, received, reason) for row in self.live]
+        failures += self._failures
         return PutOutcome([None] * len(self._mint.keys), tuple(sorted(failures)))
 
     def _merge_of(self, states: Sequence[bytes | None]) -> Merge:

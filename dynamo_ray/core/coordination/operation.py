@@ -39,15 +39,7 @@ class NodeCall(NamedTuple):
 class Operation(KeyGroup):
     """A put or get in flight, for those keys of a client request that have the same owners."""
 
-    __slots__ = (
-        "begun_ms",
-        "end",
-        "group",
-        "reached",
-        "ring",
-        "state_machine",
-        "suspected",
-    )
+    __slots__ = ("begun_ms", "end", "group", "reached", "ring", "state_machine", "suspected")
     results: PutRequest | GetRequest
 
     def __init__(
@@ -57,10 +49,11 @@ class Operation(KeyGroup):
         group: Group,
         routing: RoutingContext,
     ) -> None:
-        reads = len(group.rows) if isinstance(group.state_machine, Get) else 0
-        super().__init__(request, results, group.rows, group.owners, group.weight, reads)
+        rows, owners, machine = group.rows, group.owners, group.state_machine
+        reads = len(rows) if isinstance(machine, Get) else 0
+        super().__init__(request, results, rows, owners, group.weight, reads, request.deadline)
         self.group = group
-        self.state_machine: Put | Get = group.state_machine
+        self.state_machine: Put | Get = machine
         self.begun_ms = 0
         # After this time no message is sent or takes effect. Otherwise a long-delayed write could
         # bring back a key after its tombstone was removed (rule joint-removal).
@@ -105,11 +98,7 @@ class Operation(KeyGroup):
         return parts if suspected.isdisjoint(nodes) and self._is_free(parts or (), send) else None
 
     def on_sent(self, call: NodeCall) -> None:
-        node, meant = call.part.node, call.send.node
-        if node in self.reached:
-            self.reached[node].add(meant)
-        else:
-            self.reached[node] = {meant}
+        self.reached.setdefault(call.part.node, set()).add(call.send.node)
 
     def on_end(self, send: Send[DataRequest], reply: CallResult) -> list[OperationEffect]:
         machine, node, message = self.state_machine, send.node, send.message

@@ -11,7 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_ray.core.coordination.admission import EXPIRED, refusal
@@ -22,7 +22,7 @@ from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest, Sen
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
-from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
 from dynamo_ray.core.messages.unions import (
@@ -56,41 +56,20 @@ class ToClient:
 CoordinatorEffect = ToNode | ToClient | ExchangeViews
 
 
+@dataclass(slots=True, eq=False)
 class KeyGroup:
     """Keys of a client's request that are processed together, because they have the same owners."""
 
-    __slots__ = (
-        "begun_at",
-        "calls",
-        "deadline",
-        "is_waited_for",
-        "owners",
-        "reads",
-        "request",
-        "results",
-        "rows",
-        "weight",
-    )
-
-    def __init__(
-        self,
-        request: QueuedRequest,
-        results: RowResults,
-        rows: Sequence[int],
-        owners: tuple[bytes, ...],
-        weight: int,
-        reads: int,
-    ) -> None:
-        self.request = request
-        self.results = results
-        self.rows = rows
-        self.owners = owners
-        self.weight = weight
-        self.reads = reads
-        self.deadline = request.deadline
-        self.begun_at = 0.0
-        self.is_waited_for = True
-        self.calls: dict[int, Any] = {}
+    request: QueuedRequest
+    results: RowResults
+    rows: Sequence[int]
+    owners: tuple[bytes, ...]
+    weight: int
+    reads: int
+    deadline: float
+    begun_at: float = 0.0
+    is_waited_for: bool = True
+    calls: dict[int, Any] = field(default_factory=dict)
 
 
 class Sent(Protocol):
@@ -198,9 +177,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
         for group in list(self._groups) if new else ():
             if group.request.steps is not None:
                 group.request.steps.on_suspected(new, now)
-            silent = {call: sent for call, sent in group.calls.items() if sent.node in new}
-            if silent:
-                self._on_silent(group, list(silent.values()))
+            if silent := [sent for sent in group.calls.values() if sent.node in new]:
+                self._on_silent(group, silent)
         return self._effects()
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
@@ -381,7 +359,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
             group.calls[call] = sent
         steps = group.request.steps
         if steps is not None:
-            steps.on_sent(call, sent.node, is_owner, group, kind, message, self._now)
+            steps.on_sent(call, TracedCall(sent.node, is_owner, group, kind, message, self._now))
         return call
 
     def _end_call(self, call: int, result: CallResult, now: float, wall_ms: int) -> None:

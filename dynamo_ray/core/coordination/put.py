@@ -23,23 +23,6 @@ from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
 from dynamo_ray.core.messages.messages import BUSY, Code, Merge, Mint, Minted, is_too_new
 from dynamo_ray.core.messages.unions import DataRequest
 
-
-class QuorumState(Enum):
-    PENDING = "pending"
-    MET = "met"
-    LOST = "lost"
-
-
-def quorum_state(required: int, received: int, possible: int) -> QuorumState:
-    """Return whether a quorum of `required` acks is met, still pending or no longer reachable.
-
-    `possible` is the number of acks `received` plus those that may still arrive.
-    """
-    if received >= required:
-        return QuorumState.MET
-    return QuorumState.LOST if possible < required else QuorumState.PENDING
-
-
 NO_MEMORY = "the nodes' memory is full"
 # Outcomes for which no node has applied the put.
 NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
@@ -355,10 +338,9 @@ class Put:
             if outstanding and not self._strict:  # a stand-in may yet be reassigned
                 possible = len(outstanding | self._acks)
             assert received <= possible
-            now = quorum_state(self._w, received, possible)
-            if now is QuorumState.MET:
+            if received >= self._w:
                 effects += self._end(Code.OK, received)
-            elif now is QuorumState.LOST:
+            elif possible < self._w:
                 effects += self._end(Code.UNKNOWN, received)
         if self.answered and not self._pending and not self._minting.in_progress:
             self._phase = Phase.CLOSED

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.get import Get
@@ -164,25 +164,12 @@ class PutRequest(RowResults):
 
     def _mint(self, rows: list[int], partitions: list[int]) -> Mint:
         message = self._message
-        if len(rows) == len(message.keys):
-            return Mint(
-                message.keys,
-                partitions,
-                message.values,
-                self._clocks,
-                message.put_ids,
-                message.ttls_ms,
-                again=message.options.again,
-            )
-        return Mint(
-            [message.keys[row] for row in rows],
-            partitions,
-            [message.values[row] for row in rows],
-            [self._clocks[row] for row in rows],
-            [message.put_ids[row] for row in rows],
-            [message.ttls_ms[row] for row in rows],
-            again=message.options.again,
-        )
+        columns: Sequence[Sequence[Any]]
+        columns = message.keys, message.values, self._clocks, message.put_ids, message.ttls_ms
+        if len(rows) < len(message.keys):
+            columns = [[column[row] for row in rows] for column in columns]
+        keys, values, clocks, put_ids, ttls_ms = columns
+        return Mint(keys, partitions, values, clocks, put_ids, ttls_ms, again=message.options.again)
 
 
 class GetRequest(RowResults):
@@ -246,14 +233,6 @@ class GetRequest(RowResults):
 def _check_quorum(results: RowResults, needed: int, n: int) -> None:
     for row in list(results.left) if needed > n else ():
         results.fail(row, Failure(row, Code.BAD_REQUEST, needed, n))
-
-
-def request_of(
-    message: ClientPut | ClientGet, routing: RoutingContext, slow: frozenset[bytes]
-) -> PutRequest | GetRequest:
-    if isinstance(message, ClientPut):
-        return PutRequest(message, routing, slow)
-    return GetRequest(message, routing)
 
 
 def _busy(message: ClientPut | ClientGet, failures: Sequence[Failure]) -> Refused | None:

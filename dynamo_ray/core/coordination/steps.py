@@ -29,8 +29,7 @@ class TracedCall:
     is_owner: bool
     group: Hashable
     kind: str
-    hint_for: bytes
-    keys: int
+    message: CoordinatorRequest
     sent_at: float
     is_needed: bool = True
     suspected_at: float | None = None
@@ -55,18 +54,7 @@ class TraceRecorder:
         self._open_groups.add(group)
         self._suspected_owners |= dict.fromkeys(suspected)
 
-    def on_sent(
-        self,
-        number: int,
-        node: bytes,
-        is_owner: bool,
-        group: Hashable,
-        kind: str,
-        message: CoordinatorRequest,
-        now: float,
-    ) -> None:
-        hint_for = getattr(message, "hint_for", b"")
-        call = TracedCall(node, is_owner, group, kind, hint_for, len(message.keys), now)
+    def on_sent(self, number: int, call: TracedCall) -> None:
         self._open_calls[number] = call
         self._all_calls.append(call)
 
@@ -105,14 +93,14 @@ class TraceRecorder:
         row: dict[str, Any] = {
             "node": name(call.node),
             "asks": call.kind,
-            "keys": call.keys,
+            "keys": len(call.message.keys),
             "from_ms": self._ms(call.sent_at),
             "said": _outcome(call),
         }
         if not call.is_owner:
             row["stands_in"] = True
-        if call.hint_for:
-            row["hint_for"] = name(call.hint_for)
+        if hint_for := getattr(call.message, "hint_for", b""):
+            row["hint_for"] = name(hint_for)
         if call.suspected_at is not None:
             row["suspected_ms"] = self._ms(call.suspected_at)
         if call.ended_at is not None:
@@ -132,7 +120,7 @@ class TraceRecorder:
         for call in self._all_calls:
             if isinstance(call.result, Fetched):
                 columns.setdefault(call.group, []).append(call.result.states)
-        return {group: merge_columns(some) or () for group, some in columns.items()}
+        return {group: merge_columns(some) for group, some in columns.items()}
 
     def _ms(self, at: float) -> float:
         return round(1000 * (at - self._began), 3)

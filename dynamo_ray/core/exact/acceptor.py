@@ -10,7 +10,7 @@ promised for every key of the partition. See the rule fsynced-votes in docs/inte
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import chain, compress
 from typing import NamedTuple
 
@@ -128,9 +128,13 @@ class Acceptor:
 
     def _drop(self, partition: int) -> list[Row]:
         assert partition not in self.voting, "registers that count as votes are never dropped"
-        keys = [key for key in self.registers.maps[partition] if key != META_KEY]
         revoked = self.store(partition, self.meta(partition)._replace(voting_as=b""))
-        return [*((partition, key, None) for key in keys), revoked]
+        return [*self.deletions(partition), revoked]
+
+    def deletions(self, partition: int, keep: Container[bytes] = ()) -> list[Row]:
+        """Return the log rows that delete a partition's registers, except for the keys `keep`."""
+        stored = self.registers.maps[partition]
+        return [(partition, key, None) for key in stored if key != META_KEY and key not in keep]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
         """Yield (partition, (slot, generation)) for each replica (slot) that this node owns."""
@@ -165,9 +169,8 @@ class Acceptor:
             return meta
         index = owned[0] % self._copies
         if self.founding.get(partition) == owned:
-            return meta._replace(
-                voting_as=encode_voting_as(*owned, acceptor_id_of(meta.acceptor_ids, index))
-            )
+            own_id = acceptor_id_of(meta.acceptor_ids, index)
+            return meta._replace(voting_as=encode_voting_as(*owned, own_id))
         return meta.kept(*owned, index)
 
     def meta(self, partition: int) -> PartitionMeta:
@@ -240,13 +243,9 @@ class Acceptor:
     def votes_for(self, partition: int) -> bool:
         return partition in self.voting and partition not in self.closed
 
-    def merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Row]:
+    def merge_acceptor_ids(self, partition: int, ids: bytes) -> list[Row]:
         meta = self.meta(partition)
-        merged = (
-            meta.with_acceptor_ids(acceptor_ids)
-            if len(acceptor_ids) == len(meta.acceptor_ids)
-            else meta
-        )
+        merged = meta.with_acceptor_ids(ids) if len(ids) == len(meta.acceptor_ids) else meta
         return [] if merged is meta else [self.store(partition, merged)]
 
     def on_vote(self, to: ReplyTo, message: Vote, now_ms: int) -> list[Effect]:
@@ -256,15 +255,13 @@ class Acceptor:
         columns = message.ballots, message.contents, message.following, message.accepted
         places = zip(message.partitions, message.keys, strict=True)
         requests = zip(*columns, strict=True)
-        for place, acceptor_ids, request in zip(
-            places, message.acceptor_ids, requests, strict=True
-        ):
+        for place, ids, request in zip(places, message.acceptor_ids, requests, strict=True):
             partition = place[0]
             meta = self.meta(partition)
-            if meta.acceptor_ids != acceptor_ids:
-                rows += self.merge_acceptor_ids(partition, acceptor_ids)
+            if meta.acceptor_ids != ids:
+                rows += self.merge_acceptor_ids(partition, ids)
                 meta = self.meta(partition)
-            if not self.votes_for(partition) or meta.acceptor_ids != acceptor_ids:
+            if not self.votes_for(partition) or meta.acceptor_ids != ids:
                 votes.append(KeyVote(False, acceptor_ids=meta.acceptor_ids))
             else:
                 votes.append(self._vote(place, meta, request, rows, now_ms))
@@ -282,9 +279,8 @@ class Acceptor:
             if self.votes_for(partition) and size <= max_bytes:
                 _, accepted, content = self.register(partition, key)
                 value, version, ttl_ms, *_ = decode_content(content)
-                read_reply = encode_read_reply(
-                    self.voting[partition] + accepted, value, version, ttl_ms
-                )
+                stamp = self.voting[partition] + accepted
+                read_reply = encode_read_reply(stamp, value, version, ttl_ms)
                 age_ms = self.age_ms(partition, key, content, now_ms)
                 size += len(read_reply or b"")
             read_replies.append(read_reply)
@@ -326,8 +322,7 @@ class Acceptor:
             first = since, now_ms
             if has_no_margin(content) and not is_new:
                 # After a restart or a transfer, only the wall time tells how much has passed. A
-                # lease is timed from zero instead, because a wrong system clock must not shorten
-                # it.
+                # lease is timed from zero instead, because a wrong clock must not shorten it.
                 if self.wall_offset_ms is None:
                     return 0
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
@@ -354,8 +349,7 @@ class Acceptor:
     def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
         """Delete each register that holds no value and whose accepted ballot is the given one.
 
-        The partition's GC watermark takes over the register's promise, operation ids and version
-        number.
+        The partition's GC watermark takes over the register's promise, operation ids and version.
         """
         rows: list[Row] = []
         watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}
@@ -369,9 +363,8 @@ class Acceptor:
                 watermarks.setdefault(partition, []).append((promised, *history_of(content)))
         for partition, of_keys in watermarks.items():
             meta, removed = self.meta(partition), Watermark(*map(max, zip(*of_keys, strict=True)))
-            rows.append(
-                self.store(partition, meta._replace(watermark=meta.watermark.merged(removed)))
-            )
+            watermark = meta.watermark.merged(removed)
+            rows.append(self.store(partition, meta._replace(watermark=watermark)))
         return [self.registers.put(rows)] if rows else []
 
     def _vote(
@@ -410,18 +403,12 @@ class Acceptor:
         return KeyVote(True, b"", promised, accepted, shown, age_ms, watermark)
 
     def _promise(
-        self,
-        place: KeyRef,
-        meta: PartitionMeta,
-        ballot: bytes,
-        register: bytes,
-        rows: list[Row],
+        self, place: KeyRef, meta: PartitionMeta, ballot: bytes, register: bytes, rows: list[Row]
     ) -> None:
         # A promise up to the reserved ballot normally needs no log record of its own.
         if ballot > meta.reserved:
-            reserved = make_ballot(
-                meta.acceptor_ids, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
-            )
+            counter = ballot_counter(ballot) + RESERVED_BALLOTS
+            reserved = make_ballot(meta.acceptor_ids, counter, MAX_NODE_ID)
             rows.append(self.store(place[0], meta._replace(reserved=reserved)))
         assert ballot <= self._metadata[place[0]].reserved, "a restart must keep the promise"
         if not self.registers.promise(place, register):

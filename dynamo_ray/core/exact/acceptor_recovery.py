@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Row
+from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
@@ -167,15 +167,11 @@ class VoteRecovery:
         if recovery is None or recovery.open_requests.get(node) is not request:
             return []
         del recovery.open_requests[node]
-        if not isinstance(reply, RecoveredRegisters) or not is_valid_page(
-            reply.registers, reply.meta
-        ):
+        if not isinstance(reply, Page) or not is_valid_page(reply.registers, reply.meta):
             return []
         rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
-        if (
-            reply.acceptor_ids
-            or self._acceptor.meta(partition).acceptor_ids != recovery.acceptor_ids
-        ):
+        has_new_ids = self._acceptor.meta(partition).acceptor_ids != recovery.acceptor_ids
+        if reply.acceptor_ids or has_new_ids:
             del self._recoveries[partition]
             return [self._acceptor.registers.put(rows)] if rows else []
         if self._ring.copies == 1:
@@ -295,19 +291,11 @@ class VoteRecovery:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and recovery.meta is not None
         acceptor_id = acceptor_id_of(recovery.acceptor_ids, owned[0] % self._ring.copies)
-        voting_as, watermark, cutoff = (
-            encode_voting_as(*owned, acceptor_id),
-            recovery.meta.watermark,
-            recovery.meta.cutoff,
-        )
+        voting_as = encode_voting_as(*owned, acceptor_id)
+        watermark, cutoff = recovery.meta.watermark, recovery.meta.cutoff
         meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)
         recovery.drop_removed()
-        stored = acceptor.registers.maps[partition]
-        rows: list[Row] = [
-            (partition, key, None)
-            for key in list(stored)
-            if key != META_KEY and key not in recovery.registers
-        ]
+        rows = acceptor.deletions(partition, keep=recovery.registers)
         for key, register in recovery.registers.items():
             _, accepted, content = decode_register(register)
             rows.append((partition, key, Register(accepted, accepted, content).to_bytes()))

@@ -59,7 +59,7 @@ class Compaction:
         self._cutoff = cutoff
         self._copies = copies
         self._page_bytes = page_bytes
-        self._acceptor_ids = acceptor.meta(partition).acceptor_ids
+        self._ids = acceptor.meta(partition).acceptor_ids
         self._listed: dict[bytes, dict[bytes, bytes]] = {node: {} for node in nodes}
         self._watermark = EMPTY_WATERMARK
         self._open_requests: dict[bytes, ListBallots | SetCutoff] = {}
@@ -92,9 +92,7 @@ class Compaction:
         return self._end() if self._failures > MAX_REPAIR_FAILURES else self._repair()
 
     def _list(self, node: bytes, after: bytes) -> Effect:
-        return self._ask(
-            node, ListBallots(self._partition, self._acceptor_ids, self._cutoff, after)
-        )
+        return self._ask(node, ListBallots(self._partition, self._ids, self._cutoff, after))
 
     def _ask(self, node: bytes, request: ListBallots | SetCutoff) -> Effect:
         assert node not in self._open_requests
@@ -131,14 +129,14 @@ class Compaction:
         del self._disputed[-REPAIR_KEYS:]
         self.step, self._repairing, self._has_failed = Step.REPAIRING, len(keys), False
         nodes = list(self._listed)
-        return self._remover.repair(self._partition, self._acceptor_ids, self._cutoff, nodes, keys)
+        return self._remover.repair(self._partition, self._ids, self._cutoff, nodes, keys)
 
     def _set_cutoff(self) -> list[Effect]:
         assert self._has_majority() and not self._disputed and not self._repairing
         self.step = Step.SETTING
         has_all = len(self._listed) == self._copies
         watermark = self._watermark.to_bytes()
-        request = SetCutoff(self._partition, self._acceptor_ids, self._cutoff, watermark, has_all)
+        request = SetCutoff(self._partition, self._ids, self._cutoff, watermark, has_all)
         return [self._ask(node, request) for node in self._listed]
 
     def _forget(self) -> list[Effect]:

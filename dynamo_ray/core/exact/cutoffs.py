@@ -111,14 +111,10 @@ class Compactor:
             del self._running[partition]
 
     def on_request(self, to: ReplyTo, request: ListBallots | SetCutoff) -> list[Effect]:
-        acceptor, partition = self._acceptor, request.partition
+        acceptor, partition, ids = self._acceptor, request.partition, request.acceptor_ids
         self._is_asked = True
-        has_votes = (
-            acceptor.votes_for(partition) and acceptor.voting[partition] == request.acceptor_ids
-        )
-        if not (
-            self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, request.acceptor_ids)
-        ):
+        has_votes = acceptor.votes_for(partition) and acceptor.voting[partition] == ids
+        if not (self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, ids)):
             return [Reply(to, CANNOT_COMPACT)]
         reply: NodeReply
         if isinstance(request, ListBallots):

@@ -73,9 +73,8 @@ class PartitionMeta(NamedTuple):
         return b"".join((SIZES.pack(*map(len, parts)), *parts, self.cutoff))
 
     def holds(self, slot: int, generation: int, copy: int) -> bool:
-        return self.voting_as == encode_voting_as(
-            slot, generation, acceptor_id_of(self.acceptor_ids, copy)
-        )
+        acceptor_id = acceptor_id_of(self.acceptor_ids, copy)
+        return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
         """Return this metadata with the right to vote carried over to a new ownership `generation`.
@@ -83,14 +82,11 @@ class PartitionMeta(NamedTuple):
         If the node lacks any earlier votes of `slot` (its replica of the partition), the metadata
         is returned unchanged. `index` is the slot's position among the partition's N slots.
         """
-        # The node has them if it had them in the previous generation, or received them in a
-        # transfer.
+        # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
         before = encode_voting_as(slot, generation - 1, acceptor_id) if generation else b""
-        if (
-            self.voting_as in (before, encode_voting_as(slot, generation, acceptor_id, COMMITTED))
-            and self.voting_as
-        ):
+        transferred = encode_voting_as(slot, generation, acceptor_id, COMMITTED)
+        if self.voting_as and self.voting_as in (before, transferred):
             return self._replace(voting_as=encode_voting_as(slot, generation, acceptor_id))
         return self
 
@@ -118,9 +114,5 @@ def encode_voting_as(slot: int, generation: int, acceptor_id: bytes, how: int = 
 def decode_meta(data: bytes) -> PartitionMeta:
     """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
     ends = list(accumulate(SIZES.unpack_from(data), initial=SIZES.size))
-    acceptor_ids, voting_as, watermark, reserved = (
-        data[start:end] for start, end in pairwise(ends)
-    )
-    return PartitionMeta(
-        acceptor_ids, voting_as, decode_watermark(watermark), reserved, data[ends[-1] :]
-    )
+    ids, voting_as, watermark, reserved = (data[start:end] for start, end in pairwise(ends))
+    return PartitionMeta(ids, voting_as, decode_watermark(watermark), reserved, data[ends[-1] :])

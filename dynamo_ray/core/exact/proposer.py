@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import TypeGuard
 from zlib import crc32
@@ -55,49 +56,31 @@ class PaxosPhase(Enum):
     PAUSED = 4
 
 
+@dataclass(slots=True, eq=False)
 class PaxosRound:
-    __slots__ = (
-        "acceptor_ids",
-        "applied",
-        "ballot",
-        "began_ms",
-        "content",
-        "following",
-        "lost",
-        "own_accepted",
-        "own_content",
-        "place",
-        "refused",
-        "results",
-        "step",
-        "tries",
-        "votes",
-        "waiting",
-        "without_votes",
-    )
+    place: KeyRef
+    waiting: list[PendingOperation]
+    tries: int = 0
+    results: list[tuple[PendingOperation, Result, int]] = field(default_factory=list)
+    applied: list[PendingOperation] = field(default_factory=list)
+    content: Content = NO_CONTENT
+    following: bytes = NO_BALLOT
+    own_accepted: bytes = NO_BALLOT
+    own_content: bytes = b""  # with `own_accepted`, this node's register at the start
+    # The current phase, which `begin_step` sets.
+    step: PaxosPhase = field(init=False)
+    acceptor_ids: bytes = b""
+    ballot: bytes = NO_BALLOT
+    began_ms: int = 0
+    votes: dict[bytes, KeyVote] = field(init=False)  # the successful replies
+    refused: frozenset[bytes] = NOBODY
+    lost: frozenset[bytes] = NOBODY  # unreachable owners
+    without_votes: frozenset[bytes] = NOBODY  # owners that refused because they lack votes
 
-    def __init__(self, place: KeyRef, waiting: list[PendingOperation], tries: int) -> None:
-        self.place = place
-        self.waiting = waiting
-        self.tries = tries
-        self.results: list[tuple[PendingOperation, Result, int]] = []
-        self.ballot = self.following = self.own_accepted = NO_BALLOT
-        self.own_content = b""  # with `own_accepted`, this node's register at the start
-        self.acceptor_ids = b""
-        self.content = NO_CONTENT
-        self.applied: list[PendingOperation] = []
-
-    def begin_step(self, step: PaxosPhase, acceptor_ids: bytes, ballot: bytes, now_ms: int) -> None:
-        self.step, self.acceptor_ids, self.ballot, self.began_ms = (
-            step,
-            acceptor_ids,
-            ballot,
-            now_ms,
-        )
-        self.votes: dict[bytes, KeyVote] = {}  # the successful replies
-        self.refused = NOBODY
-        self.lost = NOBODY  # unreachable owners
-        self.without_votes = NOBODY  # owners that refused because they lack votes
+    def begin_step(self, step: PaxosPhase, ids: bytes, ballot: bytes, now_ms: int) -> None:
+        self.step, self.acceptor_ids, self.ballot, self.began_ms = step, ids, ballot, now_ms
+        self.votes = {}
+        self.refused = self.lost = self.without_votes = NOBODY
 
 
 class Proposer:
@@ -145,11 +128,9 @@ class Proposer:
         out: list[Effect] = []
         for row, (place, one) in enumerate(zip(places, waiting, strict=True)):
             if is_ahead(one.operation.id, self.wall_ms):
-                one.fail(Code.EXPIRED, 0, 0, CLOCK_AHEAD, self.wall_ms)
-                self._answer(one, out)
+                out += one.fail(Code.EXPIRED, 0, 0, CLOCK_AHEAD, self.wall_ms)
             elif row in refused:
-                one.fail(Code(refused[row].code), 0, 0, refused[row].text)
-                self._answer(one, out)
+                out += one.fail(Code(refused[row].code), 0, 0, refused[row].text)
             else:
                 self._queues.setdefault(place, deque()).append(one)
         for place in dict.fromkeys(places):
@@ -186,8 +167,7 @@ class Proposer:
             current, queue = self._rounds.pop(place, None), self._queues.pop(place, deque())
             self._backoffs.pop(place, None)
             for one in [*(current.waiting if current else ()), *queue]:
-                one.fail(Code.OTHER_EPOCH, self.quorum, 0)
-                self._answer(one, out)
+                out += one.fail(Code.OTHER_EPOCH, self.quorum, 0)
         return out
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
@@ -224,7 +204,7 @@ class Proposer:
     def is_running(self, place: KeyRef) -> bool:
         return place in self._rounds
 
-    def take_prepared(self, place: KeyRef, accepted: bytes, acceptor_ids: bytes) -> bytes:
+    def take_prepared(self, place: KeyRef, accepted: bytes, ids: bytes) -> bytes:
         """Return the ballot that a majority has promised for the key's next change, or NO_BALLOT.
 
         `accepted` is the ballot in this node's register. A ballot is returned only once.
@@ -232,15 +212,11 @@ class Proposer:
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry
             return NO_BALLOT
-        return (
-            following
-            if after == accepted and has_acceptor_ids(following, acceptor_ids)
-            else NO_BALLOT
-        )
+        return following if after == accepted and has_acceptor_ids(following, ids) else NO_BALLOT
 
-    def next_ballot(self, acceptor_ids: bytes) -> bytes:
+    def next_ballot(self, ids: bytes) -> bytes:
         self._number += 1
-        return make_ballot(acceptor_ids, self._number, self._me)
+        return make_ballot(ids, self._number, self._me)
 
     def on_promised(self, ballot: bytes) -> None:
         """Make sure that later ballots exceed one that an owner has promised."""
@@ -256,28 +232,27 @@ class Proposer:
             reachable -= len(self._unreachable.intersection(self._ring.owners(place[0])))
         while queue and reachable < self.quorum:
             one = queue.popleft()
-            one.fail(Code.UNAVAILABLE, self.quorum, reachable)
-            self._answer(one, out)
+            out += one.fail(Code.UNAVAILABLE, self.quorum, reachable)
         if queue:
             together = [queue.popleft() for _ in range(min(len(queue), MAX_BATCH))]
-            self._rounds[place] = current = PaxosRound(place, together, 0)
-            self._begin_round(current, out)
+            self._rounds[place] = current = PaxosRound(place, together)
+            self._begin_round(current)
 
-    def _begin_round(self, current: PaxosRound, out: list[Effect]) -> None:
+    def _begin_round(self, current: PaxosRound) -> None:
         assert 0 < len(current.waiting) <= MAX_BATCH
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
-        acceptor_ids = acceptor.meta(place[0]).acceptor_ids
+        ids = acceptor.meta(place[0]).acceptor_ids
         current.own_accepted, current.own_content = register.accepted, register.content
         held = decode_content(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
         if self._apply_batch(current, _after_expiry(held, age_ms), age_ms) == held:
-            current.begin_step(PaxosPhase.READING, acceptor_ids, NO_BALLOT, self.now_ms)
+            current.begin_step(PaxosPhase.READING, ids, NO_BALLOT, self.now_ms)
             self._outbox.append(current)
-        elif following := self.take_prepared(place, register.accepted, acceptor_ids):
-            self._accept(current, acceptor_ids, following)
+        elif following := self.take_prepared(place, register.accepted, ids):
+            self._accept(current, ids, following)
         else:
-            self._prepare(current, acceptor_ids)
+            self._prepare(current, ids)
 
     def _resume(self, current: PaxosRound, out: list[Effect]) -> None:
         assert current.step is PaxosPhase.PAUSED
@@ -301,12 +276,9 @@ class Proposer:
         elif not vote.done:
             if vote.acceptor_ids:
                 out += self._merge_acceptor_ids(current.place[0], vote.acceptor_ids)
-            # An owner that refuses despite equal acceptor ids lacks votes, or is giving its slot
-            # away.
-            if (
-                vote.acceptor_ids == current.acceptor_ids
-                and current.place[0] not in self._acceptor.closed
-            ):
+            # An owner that refuses despite equal ids lacks votes, or is giving its slot away.
+            is_moving = current.place[0] in self._acceptor.closed
+            if vote.acceptor_ids == current.acceptor_ids and not is_moving:
                 current.without_votes |= {node}
             self.on_promised(vote.promised)
             current.refused |= {node}
@@ -351,16 +323,14 @@ class Proposer:
             current.content = after
             self._accept(current, current.acceptor_ids, current.ballot)
 
-    def _prepare(self, current: PaxosRound, acceptor_ids: bytes) -> None:
-        current.begin_step(
-            PaxosPhase.PREPARING, acceptor_ids, self.next_ballot(acceptor_ids), self.now_ms
-        )
+    def _prepare(self, current: PaxosRound, ids: bytes) -> None:
+        current.begin_step(PaxosPhase.PREPARING, ids, self.next_ballot(ids), self.now_ms)
         self._outbox.append(current)
 
-    def _accept(self, current: PaxosRound, acceptor_ids: bytes, ballot: bytes) -> None:
-        assert has_acceptor_ids(ballot, acceptor_ids)
-        current.begin_step(PaxosPhase.ACCEPTING, acceptor_ids, ballot, self.now_ms)
-        current.following = self.next_ballot(acceptor_ids)
+    def _accept(self, current: PaxosRound, ids: bytes, ballot: bytes) -> None:
+        assert has_acceptor_ids(ballot, ids)
+        current.begin_step(PaxosPhase.ACCEPTING, ids, ballot, self.now_ms)
+        current.following = self.next_ballot(ids)
         assert ballot < current.following, "acceptors must end with accepted <= promised"
         for one in current.applied:
             one.is_proposed = True
@@ -380,8 +350,7 @@ class Proposer:
             text = WITHOUT_VOTES.format(count, self._ring.copies) if count else ""
             for one in [one for one in current.waiting if not one.is_proposed]:
                 current.waiting.remove(one)
-                one.fail(Code.UNAVAILABLE, self.quorum, able, text)
-                self._answer(one, out)
+                out += one.fail(Code.UNAVAILABLE, self.quorum, able, text)
         if current.waiting:
             self._pause(current, out)
         else:  # all operations have failed
@@ -402,8 +371,7 @@ class Proposer:
         assert self._rounds[current.place] is current and len(current.votes) >= self.quorum
         del self._rounds[current.place]
         for one, answer, left_ms in current.results:
-            one.end(answer, left_ms, current.content.forgotten)
-            self._answer(one, out)
+            out += one.end(answer, left_ms, current.content.forgotten)
         self._begin_next(current.place, out)
 
     def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:
@@ -420,8 +388,8 @@ class Proposer:
         current.content = pruned(content) if current.applied else content
         return current.content
 
-    def _merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Effect]:
-        rows = self._acceptor.merge_acceptor_ids(partition, acceptor_ids)
+    def _merge_acceptor_ids(self, partition: int, ids: bytes) -> list[Effect]:
+        rows = self._acceptor.merge_acceptor_ids(partition, ids)
         return [self._acceptor.registers.put(rows)] if rows else []
 
     def _expire(
@@ -430,13 +398,7 @@ class Proposer:
         for one in tuple(waiting):
             if one.request.expires_ms <= self.now_ms:
                 waiting.remove(one)
-                one.fail(Code.UNAVAILABLE, self.quorum, 0, TIMED_OUT)
-                self._answer(one, out)
-
-    def _answer(self, one: PendingOperation, out: list[Effect]) -> None:
-        reply = one.request.take_reply()
-        if reply is not None:
-            out.append(Reply(one.request.to, reply))
+                out += one.fail(Code.UNAVAILABLE, self.quorum, 0, TIMED_OUT)
 
     def _flush(self) -> list[Effect]:
         outbox, self._outbox = self._outbox, []

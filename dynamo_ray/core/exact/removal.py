@@ -10,8 +10,7 @@ A compaction (compaction.py) uses the same rounds to repair keys on which the ow
 
 If another owner has a later value, the round writes that back, so that this node's register is
 up to date and does not come up again. Nothing is retried here: every key goes back to the garbage
-collector. Clients' operations do not wait for these rounds, and win because their ballots are
-later.
+collector. Clients' operations do not wait for these rounds, and win with their later ballots.
 """
 
 from __future__ import annotations
@@ -111,12 +110,7 @@ class Remover:
         return repaired
 
     def repair(
-        self,
-        partition: int,
-        ids: bytes,
-        cutoff: bytes,
-        nodes: list[bytes],
-        keys: list[bytes],
+        self, partition: int, ids: bytes, cutoff: bytes, nodes: list[bytes], keys: list[bytes]
     ) -> list[Effect]:
         """Start Paxos rounds to make `nodes` agree on `keys`, before tombstones are compacted."""
         self._cutoffs[partition] = cutoff

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from dynamo_ray.core.exact.content import TIME, ExactOperation, Result
-from dynamo_ray.core.messages.effects import ReplyTo
+from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
 
@@ -24,80 +26,67 @@ class PendingRequest:
         self._left_ms = [0] * count
         self._clock = 0
         self._failures: list[Failure] = []
-        self._is_answered = False
 
-    def on_result(self, row: int, answer: Result, left_ms: int, clock: int) -> None:
+    def on_result(self, row: int, answer: Result, left_ms: int, clock: int) -> list[Reply]:
         assert answer.outcome is not None
         self._outcomes[row], self._versions[row] = int(answer.outcome), answer.version
         self._values[row], self._left_ms[row] = answer.value, left_ms
+        return self._on_finished(clock)
+
+    def on_failure(self, failure: Failure, clock: int) -> list[Reply]:
+        self._failures.append(failure)
+        return self._on_finished(clock)
+
+    def _on_finished(self, clock: int) -> list[Reply]:
+        """Count one finished operation. After the last one, return the reply to the coordinator."""
         self._clock = max(self._clock, clock)
         self._left -= 1
         assert self._left >= 0, "each operation has one result"
-
-    def on_failure(self, row: int, failure: tuple[Code, int, int, str], clock: int = 0) -> None:
-        self._failures.append(Failure(row, *failure))
-        self._clock = max(self._clock, clock)
-        self._left -= 1
-        assert self._left >= 0, "each operation has one result"
-
-    def take_reply(self) -> ExactDone | None:
-        """Return the reply for the coordinator, or None if it is incomplete or already taken."""
-        if self._left or self._is_answered:
-            return None
-        self._is_answered = True
-        return ExactDone(
-            self._outcomes,
-            self._versions,
-            self._values,
-            self._left_ms,
-            self._clock,
-            tuple(sorted(self._failures)),
-        )
+        if self._left:
+            return []
+        columns = self._outcomes, self._versions, self._values, self._left_ms
+        return [Reply(self.to, ExactDone(*columns, self._clock, tuple(sorted(self._failures))))]
 
 
+@dataclass(slots=True, eq=False)
 class PendingOperation:
     """A client's operation on an exact key that the proposer has not finished yet."""
 
-    __slots__ = ("is_finished", "is_proposed", "operation", "request", "row")
-
-    def __init__(self, request: PendingRequest, row: int, operation: ExactOperation) -> None:
-        self.request = request
-        self.row = row
-        self.operation = operation
-        # `is_proposed`: the operation was sent in a Paxos accept, so it may take effect.
-        self.is_proposed = self.is_finished = False
+    request: PendingRequest
+    row: int
+    operation: ExactOperation
+    is_proposed: bool = False  # it was sent in a Paxos accept, so it may take effect
+    is_finished: bool = False
 
     def fail(
         self, code: Code, required: int, received: int, text: str = "", clock: int = 0
-    ) -> None:
+    ) -> list[Reply]:
         """Report the operation as failed with `code`, or as UNKNOWN if it may still take effect.
 
         `required` is the quorum size, and `received` is the number of owners that could vote.
-        `clock` is this node's wall time in ms, sent to a client whose system clock is too far
-        ahead.
+        `clock` is this node's wall time in ms, sent to a client whose clock is too far ahead.
         """
         if self.is_finished:
-            return
+            return []
         self.is_finished = True
         if self.is_proposed:
             code = Code.UNKNOWN
-        self.request.on_failure(self.row, (code, required, received, text), clock)
+        return self.request.on_failure(Failure(self.row, code, required, received, text), clock)
 
-    def end(self, result: Result, left_ms: int, forgotten: bytes) -> None:
+    def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Finish the operation, and add its `result` to the reply for the client.
 
         `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that the
         key no longer stores for detecting retries; the client is told to use later ids.
         """
         if self.is_finished:
-            return
+            return []
         self.is_finished = True
         (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
         if result.outcome is not None:
-            self.request.on_result(self.row, result, left_ms, clock)
-            return
+            return self.request.on_result(self.row, result, left_ms, clock)
         code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED
-        self.request.on_failure(self.row, (code, 0, 0, TOO_OLD), clock)
+        return self.request.on_failure(Failure(self.row, code, 0, 0, TOO_OLD), clock)
 
 
 def pending_operations(to: ReplyTo, message: Operate, expires_ms: int) -> list[PendingOperation]:

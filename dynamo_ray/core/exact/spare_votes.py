@@ -27,9 +27,8 @@ class SpareVotes:
         for partition in sorted(self._acceptor.spare - self._open_requests.keys()):
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
-                request = RecoverRegisters(
-                    partition, self._acceptor.meta(partition).acceptor_ids, LATE_KEY
-                )
+                ids = self._acceptor.meta(partition).acceptor_ids
+                request = RecoverRegisters(partition, ids, LATE_KEY)
                 self._open_requests[partition] = request
                 out.append(Send(owner, request))
         return out

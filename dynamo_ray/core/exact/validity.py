@@ -32,9 +32,9 @@ def is_valid_request(request: AcceptorRequest) -> bool:
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
         return has_contents and all(map(_is_valid_ballot, request.following, request.acceptor_ids))
-    return not isinstance(request, SetCutoff) or _is_valid_watermark(
-        request.watermark, request.acceptor_ids
-    )
+    if isinstance(request, SetCutoff):
+        return _is_valid_watermark(request.watermark, request.acceptor_ids)
+    return True
 
 
 def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
@@ -103,9 +103,8 @@ def _is_valid_ballot(ballot: bytes, ids: bytes) -> bool:
 def _is_valid_watermark(watermark: bytes, ids: bytes) -> bool:
     if not watermark:
         return True
-    return len(watermark) >= _WATERMARK_HEAD_BYTES and _is_valid_ballot(
-        watermark[_WATERMARK_HEAD_BYTES:], ids
-    )
+    promised = watermark[_WATERMARK_HEAD_BYTES:]
+    return len(watermark) >= _WATERMARK_HEAD_BYTES and _is_valid_ballot(promised, ids)
 
 
 def _is_valid_meta(encoded: bytes) -> bool:
@@ -113,8 +112,5 @@ def _is_valid_meta(encoded: bytes) -> bool:
     has_acceptor_ids = bool(meta.acceptor_ids) and not len(meta.acceptor_ids) % ACCEPTOR_ID_BYTES
     if not _is_valid_ballot(meta.cutoff, meta.acceptor_ids):
         return False
-    return (
-        has_acceptor_ids
-        and len(meta.voting_as) in (0, SLOT.size + ACCEPTOR_ID_BYTES)
-        and meta.to_bytes() == encoded
-    )
+    has_voting_as = len(meta.voting_as) in (0, SLOT.size + ACCEPTOR_ID_BYTES)
+    return has_acceptor_ids and has_voting_as and meta.to_bytes() == encoded

@@ -87,30 +87,23 @@ def on_transfer_registers(
 
     `slot` is the replica that moves, `generation` its new ownership counter, and `copies` is N.
     """
-    partition, stored = page.partition, acceptor.registers.maps[page.partition]
+    partition = page.partition
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:
         meta = PartitionMeta(meta.acceptor_ids)
-        rows += [
-            (partition, key, None)
-            for key in list(stored)
-            if key != META_KEY and key not in incoming
-        ]
+        rows += acceptor.deletions(partition, keep=incoming)
         rows.append(acceptor.store(partition, meta))
     rows += [(partition, key, register) for key, register in incoming.items()]
     if page.meta:
         received = decode_meta(page.meta)
         copy, voting_as = slot % copies, b""
         if received.holds(slot, generation - 1, copy):  # else the source itself lacked votes
-            voting_as = encode_voting_as(
-                slot, generation, acceptor_id_of(received.acceptor_ids, copy), COMMITTED
-            )
+            own_id = acceptor_id_of(received.acceptor_ids, copy)
+            voting_as = encode_voting_as(slot, generation, own_id, COMMITTED)
         acceptor.promise_reserved(partition, received)
-        meta = received._replace(
-            acceptor_ids=meta.with_acceptor_ids(received.acceptor_ids).acceptor_ids,
-            voting_as=voting_as,
-        )
+        ids = meta.with_acceptor_ids(received.acceptor_ids).acceptor_ids
+        meta = received._replace(acceptor_ids=ids, voting_as=voting_as)
         rows.append(acceptor.store(partition, meta))
     changed = [acceptor.registers.put(rows)] if rows else []
     return [*changed, *acceptor.registers.reply_after_all(to, RegistersTransferred())]

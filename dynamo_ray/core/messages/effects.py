@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeAlias, TypeVar
 
 from dynamo_ray.core.membership.membership import Slot
@@ -10,8 +10,16 @@ from dynamo_ray.core.messages.messages import AllRefused, Failure, Frames
 from dynamo_ray.core.messages.unions import DataRequest, NodeReply, NodeRequest
 from dynamo_ray.core.values import value
 
-ReplyTo: TypeAlias = object
-"""A server's address for the reply to a request. It is opaque: the core only hands it back."""
+
+@value
+class LocalCaller:
+    """The reply address of a request that a node sends to itself."""
+
+    request: NodeRequest
+
+
+ReplyTo: TypeAlias = Callable[..., object] | tuple[object, ...] | LocalCaller
+"""A reply address: a coordinator's callback, or a node's (connection, call, ...)."""
 
 R_co = TypeVar("R_co", bound=NodeRequest, covariant=True)
 
@@ -35,13 +43,6 @@ class Reply:
     message: NodeReply | Frames
     after: int = 0
     durable: bool = False
-
-
-@value
-class LocalCaller:
-    """The reply address of a request that a node sends to itself."""
-
-    request: NodeRequest
 
 
 @value

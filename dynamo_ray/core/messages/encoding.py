@@ -35,22 +35,16 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions, are_valid
 from dynamo_ray.core.messages.ranges import ClientRange, Ranged
 from dynamo_ray.core.messages.unions import Message
-from dynamo_ray.core.messages.watches import (
-    MAX_WATCHES,
-    SUBSCRIBER_BYTES,
-    ClientPoll,
-)
+from dynamo_ray.core.messages.watches import MAX_WATCHES, SUBSCRIBER_BYTES, ClientPoll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
 _CLASSES = get_args(Message)
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
-CLIENT_KINDS = {cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll)}
-_ADD_ON_CHECKS: dict[type, Callable[[Any], None]] = {}
 _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
-_BYTES_OR_NONE = frozenset({bytes, type(None)})
+_BYTES_OR_NONE: frozenset[type] = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
 _EXACT_KINDS = frozenset(kind for kind, one in OPERATIONS.items() if not one.for_redis)
 # Replaces the reply of a member that does not support exact keys.
@@ -159,7 +153,7 @@ def register(request: type[Any], reply: type[Any], check: Callable[[Any], None])
         assert cls.KIND not in _BY_KIND
         _BY_KIND[cls.KIND], _GETTERS[cls] = cls, _getter(cls)
     CLIENT_KINDS.add(request.KIND)
-    _ADD_ON_CHECKS[request] = check
+    _CHECKS[request] = check
 
 
 def from_fields(kind: int, given: Sequence[Any]) -> Any:
@@ -176,7 +170,7 @@ def from_fields(kind: int, given: Sequence[Any]) -> Any:
         text = f"malformed {cls.__name__} message: {len(given)} is the wrong number of fields"
         raise BadMessageError(text) from error
     if kind in CLIENT_KINDS:
-        _check_client(message)
+        _CHECKS[cls](message)
     elif kind in _DONE_KINDS and message.failures != []:
         message = _with_failures(message)
     elif cls is Operate and message.level > LATEST:
@@ -200,42 +194,22 @@ def _with_failures(message: Any) -> Any:
         ) from error
 
 
-def _check_client(message: Any) -> None:
-    if isinstance(message, ClientPoll):
-        _check_poll(message)
-        return
-    if isinstance(message, ClientRange):
-        _check_range(message)
-        return
-    if isinstance(message, ClientExact):
-        _check_exact(message)
-        return
-    if check := _ADD_ON_CHECKS.get(type(message)):
-        check(message)
-        return
-    if isinstance(message, ClientGet):
-        columns: tuple[tuple[str, Any], ...] = (("keys", _BYTES),)
-    else:
-        columns = (
-            ("keys", _BYTES),
-            ("values", _BYTES_OR_NONE),
-            ("contexts", _BYTES_OR_NONE),
-            ("put_ids", _BYTES),
-            ("ttls_ms", _INTS),
-        )
-    _check_columns(message, columns)
-    if not are_valid(message.options):
+def _check_get(message: ClientGet) -> None:
+    _check_columns(message, keys=_BYTES)
+    _check_options(message.options)
+
+
+def _check_options(options: RequestOptions) -> None:
+    if not are_valid(options):
         raise BadMessageError(
             "the request has invalid options; pass an integer from 0 to 2^31 - 1 as the quorum"
             " (r or w), and booleans as `strict` and `again`"
         )
-    if isinstance(message, ClientPut):
-        _check_put(message)
 
 
-def _check_columns(message: Any, columns: tuple[tuple[str, Any], ...]) -> None:
+def _check_columns(message: Any, **columns: frozenset[type]) -> None:
     count = len(message.keys) if isinstance(message.keys, list | tuple) else -1
-    for name, types in columns:
+    for name, types in columns.items():
         column = getattr(message, name)
         if not isinstance(column, list | tuple) or len(column) != count:
             raise BadMessageError(
@@ -253,14 +227,12 @@ def _check_columns(message: Any, columns: tuple[tuple[str, Any], ...]) -> None:
 def _check_exact(message: ClientExact) -> None:
     _check_columns(
         message,
-        (
-            ("keys", _BYTES),
-            ("kinds", _INTS),
-            ("values", _BYTES_OR_NONE),
-            ("conditions", _INTS_OR_NONE),
-            ("ttls_ms", _INTS),
-            ("ids", _BYTES),
-        ),
+        keys=_BYTES,
+        kinds=_INTS,
+        values=_BYTES_OR_NONE,
+        conditions=_INTS_OR_NONE,
+        ttls_ms=_INTS,
+        ids=_BYTES,
     )
     if type(message.settled_ms) is not int or not 0 <= message.settled_ms < 2**63:
         raise BadMessageError(
@@ -361,6 +333,15 @@ def _check_range(message: ClientRange) -> None:
 
 
 def _check_put(message: ClientPut) -> None:
+    _check_columns(
+        message,
+        keys=_BYTES,
+        values=_BYTES_OR_NONE,
+        contexts=_BYTES_OR_NONE,
+        put_ids=_BYTES,
+        ttls_ms=_INTS,
+    )
+    _check_options(message.options)
     if not message.keys:
         return
     if min(message.ttls_ms) < 0 or max(message.ttls_ms) > MAX_ENCODED_TTL:
@@ -373,3 +354,13 @@ def _check_put(message: ClientPut) -> None:
             f"the request has a put id that is not {PUT_ID_BYTES} bytes long; fix the client that"
             " sent it"
         )
+
+
+_CHECKS: dict[Any, Callable[[Any], None]] = {
+    ClientPut: _check_put,
+    ClientGet: _check_get,
+    ClientExact: _check_exact,
+    ClientRange: _check_range,
+    ClientPoll: _check_poll,
+}
+CLIENT_KINDS = {cls.KIND for cls in _CHECKS}

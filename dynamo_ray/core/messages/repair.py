@@ -115,8 +115,7 @@ class CommitTransfer:
 class Offered:
     """The target's acceptance of a transfer, with a `token` that identifies this attempt.
 
-    The source must present the token to complete the transfer. It is invalid once the target
-    restarts.
+    The source must present the token to complete the transfer. A restart of the target voids it.
     """
 
     KIND: ClassVar[int] = 28

@@ -1,8 +1,7 @@
 """Messages that tell waiting clients of changes to linearizable keys (see long_polls.py).
 
 A *watch* is a key and a version number, or 0 for an absent key. It ends with one *notification*,
-which says that the key may no longer have that version. A notification is only a reason to read the
-key.
+which says that the key may no longer have that version. It is only a reason to read the key.
 """
 
 from __future__ import annotations

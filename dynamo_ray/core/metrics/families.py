@@ -46,9 +46,7 @@ _OF_COORDINATORS = (
         ("op",),
     ),
     Family(
-        "dynamo_read_repairs_total",
-        COUNTER,
-        "Outdated copies that were updated by read repair",
+        "dynamo_read_repairs_total", COUNTER, "Outdated copies that were updated by read repair"
     ),
     Family("dynamo_first_seen_index_bytes", GAUGE, "Size of the cached indexes of first_seen"),
     Family(
@@ -124,11 +122,7 @@ _OF_ALL = (
         "native) or not (lane is Python)",
         ("version", "python", "ray", "lane"),
     ),
-    Family(
-        "dynamo_loop_busy_seconds_total",
-        COUNTER,
-        "Time that the member's event loop was busy",
-    ),
+    Family("dynamo_loop_busy_seconds_total", COUNTER, "Time that the member's event loop was busy"),
     Family(
         "dynamo_loop_starved_seconds_total",
         COUNTER,

@@ -23,7 +23,7 @@ GET = ClientGet([b"k"])
 
 
 def ask(at: FairQueue, client: str, name: Any = "", deadline: float = 9.0) -> QueuedRequest:
-    asked = QueuedRequest(client, name, GET, deadline)
+    asked = QueuedRequest(client, name, GET, deadline, deadline)
     at.add(asked)
     return asked
 

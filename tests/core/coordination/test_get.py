@@ -29,10 +29,9 @@ def new_get(
     *suspected: bytes,
     r: int = 2,
     strict: bool = False,
-    repair: bool = True,
     spares: tuple[bytes, ...] = (D, E, F),
 ) -> Get:
-    return Get(FETCH, Route((A, B, C), spares, frozenset(suspected)), r, strict, repair)
+    return Get(FETCH, Route((A, B, C), spares, frozenset(suspected)), r, strict)
 
 
 def found(held: bytes | None, degraded: bool = False) -> Done:
@@ -94,15 +93,6 @@ def test_missing_key_is_reported_only_after_r_owners_answered() -> None:
     get.start()
     assert get.on_fetched(A, NOTHING) == []
     assert get.on_fetched(B, NOTHING) == [found(None)]
-
-
-def test_read_repair_can_be_disabled() -> None:
-    get = new_get(repair=False)
-    get.start()
-    get.on_fetched(A, Fetched([OLD]))
-    get.on_fetched(B, Fetched([NEW]))
-    assert get.on_failure(C) == []
-    assert get.closed
 
 
 def test_batch_get_repairs_only_the_stale_keys() -> None:
