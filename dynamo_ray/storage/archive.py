@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from itertools import pairwise
@@ -61,13 +62,6 @@ class BackupCounts:
     keys: int = 0
     values: int = 0
     tombstones: int = 0
-
-    def plus(self, other: BackupCounts) -> BackupCounts:
-        return BackupCounts(
-            self.keys + other.keys,
-            self.values + other.values,
-            self.tombstones + other.tombstones,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,17 +115,17 @@ class BackupWriter:
         self._folder = folder
         self._files: dict[int, FileChecksum] = {}
         self._exact_files: dict[int, FileChecksum] = {}
-        self._counts: dict[int, BackupCounts] = {}
+        self._counts: dict[int, Counter[str]] = {}
         folder.make_dir(name)
         folder.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        counting = _CountingIterator(records)
+        counts = Counter[str]()
         path = f"{self.name}/{file_name(partition)}"
-        entry = write_arrow(self._folder, path, counting)
+        entry = write_arrow(self._folder, path, _counting(records, counts))
         if entry is not None:
             self._files[partition] = entry
-            self._counts[partition] = counting.counts
+            self._counts[partition] = counts
 
     def write_exact(self, partition: int, rows: Iterable[ExactRow]) -> None:
         path = f"{self.name}/{EXACT}{file_name(partition)}"
@@ -146,9 +140,7 @@ class BackupWriter:
     def finish(
         self, origin: Origin, exact_lost: Sequence[int] = (), exact_skipped: bool = False
     ) -> Backup:
-        counts = BackupCounts()
-        for one in self._counts.values():
-            counts = counts.plus(one)
+        counts = BackupCounts(**sum(self._counts.values(), Counter[str]()))
         self._folder.sync_dir(self.name)
         content = {
             "format": FORMAT,
@@ -290,40 +282,26 @@ def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, 
 
     The error message is empty if the file is intact.
     """
-    for partition in sorted(backup.files):
-        problem = _read_error(read_file, folder, backup, partition)
-        yield backup.path(partition), backup.files[partition], problem
-    for partition in sorted(backup.exact_files):
-        problem = _read_error(read_exact_file, folder, backup, partition)
-        yield backup.exact_path(partition), backup.exact_files[partition], problem
+    for files, path_of, read in (
+        (backup.files, backup.path, read_file),
+        (backup.exact_files, backup.exact_path, read_exact_file),
+    ):
+        for partition, entry in sorted(files.items()):
+            problem = ""
+            try:
+                read(folder, backup, partition)
+            except StorageError as error:
+                problem = str(error)
+            yield path_of(partition), entry, problem
 
 
-def _read_error(read: Callable[..., Any], folder: Folder, backup: Backup, partition: int) -> str:
-    try:
-        read(folder, backup, partition)
-    except StorageError as error:
-        return str(error)
-    return ""
-
-
-class _CountingIterator:
-    def __init__(self, records: Iterable[Record]) -> None:
-        self._records = records
-        self._tally = [0, 0, 0]
-
-    def __iter__(self) -> Iterator[Record]:
-        tally = self._tally
-        for record in self._records:
-            kinds = _kinds_of(record.state or b"")
-            values = kinds.count(Kind.VALUE)
-            tally[0] += 1
-            tally[1] += values
-            tally[2] += len(kinds) - values
-            yield record
-
-    @property
-    def counts(self) -> BackupCounts:
-        return BackupCounts(*self._tally)
+def _counting(records: Iterable[Record], counts: Counter[str]) -> Iterator[Record]:
+    keys = values = versions = 0
+    for record in records:
+        kinds = _kinds_of(record.state or b"")
+        keys, values, versions = keys + 1, values + kinds.count(Kind.VALUE), versions + len(kinds)
+        yield record
+    counts.update(keys=keys, values=values, tombstones=versions - values)
 
 
 def _kinds_of(state: bytes) -> list[int]:

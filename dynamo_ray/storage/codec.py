@@ -111,10 +111,6 @@ def drop_rows(columns: Columns, rows: set[int]) -> Columns:
     )
 
 
-def encode(records: Sequence[Record]) -> bytes:
-    return encode_columns(columns_of(records))
-
-
 def encode_columns(columns: Columns) -> bytes:
     """Encode one or more records as an Arrow record batch message."""
     partitions, keys, states, hints = columns
@@ -134,19 +130,12 @@ def encode_columns(columns: Columns) -> bytes:
     return b"".join(parts)
 
 
-def decode(message: bytes) -> list[Record]:
-    return list(map(Record, *decode_columns(message)))
-
-
 def decode_columns(message: bytes) -> Columns:
     """Decode an Arrow record batch message. Raises MalformedBatchError if it is invalid."""
     fields = _fields(message[: HEAD.size])
     size, rows, state_nulls, hint_nulls = fields[1], fields[3], fields[33], fields[35]
     if len(message) != HEAD.size + size:
-        raise MalformedBatchError(
-            f"a batch of log records is corrupt: it has {len(message)} bytes, but its header"
-            f" specifies {HEAD.size + size}; run `dynamo-ray data verify` to find the damaged file"
-        )
+        raise _corrupt(f"it has {len(message)} bytes, but its header specifies {HEAD.size + size}")
     partitions = struct.unpack_from(f"<{rows}I", message, HEAD.size)
     keys = _values(rows, 0, message, fields[9:15])
     states = _values(rows, state_nulls, message, fields[15:21])
@@ -154,6 +143,15 @@ def decode_columns(message: bytes) -> Columns:
         return Columns(partitions, keys, states, [b""] * rows)
     hints = checked_hints(_values(rows, hint_nulls, message, fields[21:27]))
     return Columns(partitions, keys, states, hints)
+
+
+def decode_payload(payload: bytes | None, partitions: int) -> Columns | None:
+    """Decode a log frame's records. Return None if they are damaged or of an unknown partition."""
+    try:
+        columns = decode_columns(payload or b"")
+    except MalformedBatchError:
+        return None
+    return columns if max(columns.partitions) < partitions else None
 
 
 def warm_up() -> None:
@@ -178,21 +176,22 @@ def checked_hints(
     return lists
 
 
+def _corrupt(reason: str) -> MalformedBatchError:
+    return MalformedBatchError(
+        f"a batch of log records is corrupt: {reason}; run `dynamo-ray data verify` to find the"
+        " damaged file"
+    )
+
+
 @lru_cache(maxsize=1024)
 def _fields(head: bytes) -> tuple[Any, ...]:
     """Unpack a record batch header. Raises MalformedBatchError if it is invalid."""
     if len(head) < HEAD.size:
-        raise MalformedBatchError(
-            f"a batch of log records is corrupt: it has only {len(head)} bytes, but its header"
-            f" needs {HEAD.size}; run `dynamo-ray data verify` to find the damaged file"
-        )
+        raise _corrupt(f"it has only {len(head)} bytes, but its header needs {HEAD.size}")
     fields = HEAD.unpack(head)
     counts = [fields[at] for at in (3, 14, 20, 26, 33, 35)]
     if counts[0] < 1 or min(counts) < 0 or max(counts) > COLUMN_BYTES_MAX or head != _head(*counts):
-        raise MalformedBatchError(
-            "a batch of log records is corrupt: its Arrow header does not match the log's schema;"
-            " run `dynamo-ray data verify` to find the damaged file"
-        )
+        raise _corrupt("its Arrow header does not match the log's schema")
     return fields
 
 
@@ -266,18 +265,14 @@ def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> lis
     bits, ends_at, content = places[1], HEAD.size + places[2], places[5]
     reach = END.unpack_from(message, ends_at) + END.unpack_from(message, ends_at + 4 * rows)
     if reach != (0, content):
-        raise MalformedBatchError(
-            f"a batch of log records is corrupt: an Arrow column has {content} bytes of data, but"
-            f" its offsets run from {reach[0]} to {reach[1]}; run `dynamo-ray data verify` to find"
-            " the damaged file"
+        raise _corrupt(
+            f"an Arrow column has {content} bytes of data, but its offsets run from"
+            f" {reach[0]} to {reach[1]}"
         )
     if rows < ARROW_DECODE_ROWS and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)
         if list(ends) != sorted(ends):
-            raise MalformedBatchError(
-                "a batch of log records is corrupt: the offsets of an Arrow column are not in"
-                " ascending order; run `dynamo-ray data verify` to find the damaged file"
-            )
+            raise _corrupt("the offsets of an Arrow column are not in ascending order")
         at = HEAD.size + places[4]
         return [message[at + start : at + end] for start, end in pairwise(ends)]
     return _values_by_arrow(rows, nulls, message, places)
@@ -295,14 +290,8 @@ def _values_by_arrow(rows: int, nulls: int, message: bytes, places: Sequence[int
         array = pa.Array.from_buffers(BINARY, rows, buffers)
         array.validate(full=True)
     except (pa.ArrowException, ValueError) as error:
-        raise MalformedBatchError(
-            f"a batch of log records is corrupt: an Arrow column is invalid ({error});"
-            " run `dynamo-ray data verify` to find the damaged file"
-        ) from error
+        raise _corrupt(f"an Arrow column is invalid ({error})") from error
     if array.null_count != nulls:
-        raise MalformedBatchError(
-            f"a batch of log records is corrupt: an Arrow column has {array.null_count} nulls, but"
-            f" the header says {nulls}; run `dynamo-ray data verify` to find the damaged file"
-        )
+        raise _corrupt(f"an Arrow column has {array.null_count} nulls, but the header says {nulls}")
     values: list[bytes | None] = array.to_pylist()
     return values

@@ -25,6 +25,7 @@ from typing import Protocol
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
     ReadFailedError,
+    StorageError,
     SyncFailedError,
     UnsafePathError,
     WriteFailedError,
@@ -143,25 +144,15 @@ class RealDisk:
         self._lock: FileHandle | None = None
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        try:
-            with self._opened(path, os.O_RDONLY) as fd:
-                found = os.fstat(fd)
-                end = found.st_size if size is None else min(start + size, found.st_size)
-                _refuse_sparse(end - start, found)
-                return _read_all(fd, start, end)
-        except FileNotFoundError as error:
-            raise missing_file(self._where(path)) from error
-        except OSError as error:
-            raise ReadFailedError(self._where(path), _reason(error)) from error
+        with self._reading(path) as fd:
+            found = os.fstat(fd)
+            end = found.st_size if size is None else min(start + size, found.st_size)
+            _refuse_sparse(end - start, found)
+            return _read_all(fd, start, end)
 
     def size(self, path: str) -> int:
-        try:
-            with self._opened(path, os.O_RDONLY) as fd:
-                return os.fstat(fd).st_size
-        except FileNotFoundError as error:
-            raise missing_file(self._where(path)) from error
-        except OSError as error:
-            raise ReadFailedError(self._where(path), _reason(error)) from error
+        with self._reading(path) as fd:
+            return os.fstat(fd).st_size
 
     def exists(self, path: str) -> bool:
         try:
@@ -218,13 +209,9 @@ class RealDisk:
             os.ftruncate((self._open.get(path) or self._keep_open(path)).fd, size)
 
     def sync(self, path: str) -> None:
-        handle = self._open.get(path)
         try:
-            if handle is not None:
-                _sync(handle.fd)
-            else:
-                with self._opened(path, os.O_RDONLY) as fd:
-                    _sync(fd)
+            handle = self._open.get(path) or self._handle(path, os.O_RDONLY)
+            _sync(handle.fd)
         except OSError as error:
             raise SyncFailedError(self._where(path), _reason(error)) from error
 
@@ -274,13 +261,8 @@ class RealDisk:
 
     def mtime_ms(self, path: str) -> int:
         """Return the file's modification time in milliseconds since the Unix epoch."""
-        try:
-            with self._opened(path, os.O_RDONLY) as fd:
-                return os.fstat(fd).st_mtime_ns // 1_000_000
-        except FileNotFoundError as error:
-            raise missing_file(self._where(path)) from error
-        except OSError as error:
-            raise ReadFailedError(self._where(path), _reason(error)) from error
+        with self._reading(path) as fd:
+            return os.fstat(fd).st_mtime_ns // 1_000_000
 
     def room(self) -> tuple[int, int] | None:
         """Return the file system's (free bytes, total bytes), or None if they are unknown."""
@@ -355,6 +337,16 @@ class RealDisk:
         yield handle.fd
 
     @contextmanager
+    def _reading(self, path: str) -> Iterator[int]:
+        try:
+            with self._opened(path, os.O_RDONLY) as fd:
+                yield fd
+        except FileNotFoundError as error:
+            raise missing_file(self._where(path)) from error
+        except OSError as error:
+            raise ReadFailedError(self._where(path), _reason(error)) from error
+
+    @contextmanager
     def _writing(self, path: str) -> Iterator[None]:
         try:
             yield
@@ -379,6 +371,12 @@ def check_path(path: str) -> None:
 
 def _reason(error: OSError) -> str:
     return os.strerror(error.errno) if error.errno else str(error)
+
+
+def size_or_zero(disk: Folder, path: str) -> int:
+    with suppress(StorageError):
+        return disk.size(path)
+    return 0
 
 
 def disk_at(folder: Path) -> RealDisk:

@@ -16,7 +16,7 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.checksummed import strip_checksum
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
-from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.disk import Disk, size_or_zero
 from dynamo_ray.storage.dry_run import DryRunDisk, FileChange
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import Frame, scan
@@ -35,21 +35,8 @@ from dynamo_ray.storage.views import BYTES_MAX as VIEW_BYTES_MAX
 from dynamo_ray.storage.views import PATH as VIEW
 
 KEY_BYTES_MAX = 65_535
-KNOWN_NAMES = frozenset(
-    {
-        identities.PATH,
-        ENDED,
-        LOCK,
-        REACHED,
-        UNSYNCED,
-        EARLIER,
-        VIEW,
-        PUTS,
-        VOTED,
-        EXACT,
-        quarantine.FOLDER,
-    }
-)
+MARKERS = {EARLIER, ENDED, REACHED, UNSYNCED, VOTED}
+KNOWN_NAMES = {identities.PATH, LOCK, VIEW, PUTS, EXACT, quarantine.FOLDER, *MARKERS}
 TEMP_SUFFIXES = (".new", ".aside")
 
 
@@ -90,9 +77,11 @@ class DataCounts:
 
 def is_node_directory(disk: Disk) -> bool:
     names = disk.names("")
-    return identities.PATH in names or any(
-        SEGMENT_NAME.fullmatch(name) or DIRECTORY.fullmatch(name) for name in names
-    )
+    return identities.PATH in names or any(map(_is_log_or_snapshot, names))
+
+
+def _is_log_or_snapshot(name: str) -> bool:
+    return bool(SEGMENT_NAME.fullmatch(name) or DIRECTORY.fullmatch(name))
 
 
 def options_for(identity: Identity, boot_id: str, now_ms: int) -> OpenOptions:
@@ -163,21 +152,14 @@ def count_data(found: Recovery, now_ms: int) -> DataCounts:
 
 
 def quarantined_files(disk: Disk) -> list[tuple[str, int]]:
-    return [
-        (name, _size(disk, f"{quarantine.FOLDER}/{name}")) for name in disk.names(quarantine.FOLDER)
-    ]
+    names = disk.names(quarantine.FOLDER)
+    return [(name, size_or_zero(disk, quarantine.path_for(name))) for name in names]
 
 
 def unknown_files(disk: Disk) -> list[str]:
     """Return the names of unrecognised files in a data directory. Nodes never touch them."""
-    return [
-        name
-        for name in disk.names("")
-        if name not in KNOWN_NAMES
-        and not name.endswith(TEMP_SUFFIXES)
-        and not SEGMENT_NAME.fullmatch(name)
-        and not DIRECTORY.fullmatch(name)
-    ]
+    others = (name for name in disk.names("") if not _is_log_or_snapshot(name))
+    return [name for name in others if name not in KNOWN_NAMES and not name.endswith(TEMP_SUFFIXES)]
 
 
 def missing_directory(name: str) -> Damage:
@@ -202,10 +184,4 @@ def _segment(disk: Disk, seed: int, number: int) -> SegmentInfo:
         piece.position for piece in scan(content, seed, number) if isinstance(piece, Frame)
     ]
     first, last = (positions[0], positions[-1]) if positions else (0, 0)
-    return SegmentInfo(number, _size(disk, path), len(positions), first, last)
-
-
-def _size(disk: Disk, path: str) -> int:
-    with suppress(StorageError):
-        return disk.size(path)
-    return 0
+    return SegmentInfo(number, size_or_zero(disk, path), len(positions), first, last)

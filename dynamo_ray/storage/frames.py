@@ -124,16 +124,10 @@ def frame(
 
 
 def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> Iterator[Frame | Gap]:
-    at = min(at, len(content))
     while at < len(content):
-        found = _frame_at(content, at, seed, segment)
-        if found is None:
-            gap = _gap_at(content, at, seed, segment)
-            yield gap
-            at = gap.end
-        else:
-            yield found
-            at = found.end
+        piece = _frame_at(content, at, seed, segment) or _gap_at(content, at, seed, segment)
+        yield piece
+        at = piece.end
 
 
 def _frame_at(content: bytes, at: int, seed: int, segment: int) -> Frame | None:

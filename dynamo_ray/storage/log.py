@@ -124,7 +124,7 @@ class Log:
         self._native = module()
         self._owner = owner
         self._seed = owner.seed
-        self._number = number
+        self.number = number
         self._on_segment = on_segment
         self._segment_bytes = segment_bytes
         self._path = ""
@@ -144,10 +144,6 @@ class Log:
     @property
     def held(self) -> int:
         return self._old_segment_bytes + self._size
-
-    @property
-    def number(self) -> int:
-        return self._number
 
     def append(self, records: Records) -> int:
         """Append all of the records or none, and return the sequence number of the last frame.
@@ -177,7 +173,7 @@ class Log:
             -1 if handle is None else handle.fd,
             handle or self._try_append,
             self._seed,
-            self._number,
+            self.number,
             self._size,
             self.position,
             min(self._size + max_bytes, self._segment_bytes),
@@ -254,12 +250,11 @@ class Log:
         return removed
 
     def _write(self, groups: Iterator[tuple[Sequence[int], bytes]], kind: int) -> int:
-        if self.starts_segment:
-            self._start()
+        self.begin_segment()
         position, offset, frames = self.position, self._size, []
         for partitions, payload in groups:
             position += 1
-            encoded = frame(self._seed, self._number, offset, position, partitions, payload, kind)
+            encoded = frame(self._seed, self.number, offset, position, partitions, payload, kind)
             frames.append(encoded)
             offset += len(encoded)
         return self._put(b"".join(frames), len(frames))
@@ -267,18 +262,17 @@ class Log:
     def _encode_native(self, records: Records) -> bytes | None:
         if self._native is None:
             return None
-        encoded: bytes | None = self._native.record_frame(
+        return self._native.record_frame(
             records.partitions,
             records.keys,
             records.states,
             records.hints,
             self._seed,
-            self._number,
+            self.number,
             self._size,
             self.position + 1,
             PACKED_BYTES_MAX,
         )
-        return encoded
 
     def _put(self, content: bytes, frames: int) -> int:
         try:
@@ -310,7 +304,7 @@ class Log:
     def _start(self) -> None:
         """Start a new segment, and make the file and its name durable before any append."""
         self.sync()
-        number, first = self._number + 1, self.position + 1
+        number, first = self.number + 1, self.position + 1
         path = segment_path(number)
         try:
             self._disk.write(path, [segment_header(self._owner, number, first)])
@@ -322,7 +316,7 @@ class Log:
             raise AppendFailedError(True, str(error)) from error
         self._written_before += self._size - SEGMENT_BYTES
         self._old_segment_bytes += self._size
-        self._number, self._path, self._size, self._first = number, path, SEGMENT_BYTES, first
+        self.number, self._path, self._size, self._first = number, path, SEGMENT_BYTES, first
         self.starts_segment = False
         self.segments.append((number, first))
 

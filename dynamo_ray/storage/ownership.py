@@ -7,7 +7,7 @@ error before any data is changed.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -55,40 +55,31 @@ def check_ownership(folder: Path, cluster_id: bytes, node_id: bytes, partitions:
     """Raise DirectoryRefusedError if the directory belongs to another node or a newer release."""
     if not folder.is_dir():
         return
-    disk = RealDisk(folder)
-    try:
+    with closing(RealDisk(folder)) as disk:
         identity = identities.load(disk)
         if identity is not None:
             options = OpenOptions(
                 cluster_id, node_id, b"", folder.name, partitions, "", "", 0, False
             )
             check(disk, options, identity)
-    finally:
-        disk.close()
 
 
 def has_records(folder: Path) -> bool:
     if not folder.is_dir():
         return False
-    disk, empty = RealDisk(folder), SEGMENT_BYTES + FRAME_BYTES
-    try:
+    empty = SEGMENT_BYTES + FRAME_BYTES
+    with closing(RealDisk(folder)) as disk:
         longer = any(disk.size(segment_path(number)) > empty for number in list_segments(disk))
         return longer or bool(list_snapshots(disk))
-    finally:
-        disk.close()
 
 
 def is_in_use(folder: Path) -> bool:
     if not folder.is_dir():
         return False
-    disk = RealDisk(folder, create=False)
-    try:
+    with closing(RealDisk(folder, create=False)) as disk, suppress(StorageError):
         disk.share(LOCK)
-    except StorageError:
-        return True
-    finally:
-        disk.close()
-    return False
+        return False
+    return True
 
 
 def init_directory(disk: Disk, options: OpenOptions) -> Identity:

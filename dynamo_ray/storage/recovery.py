@@ -11,10 +11,10 @@ from contextlib import suppress
 
 from dynamo_ray.native import module
 from dynamo_ray.storage import quarantine
-from dynamo_ray.storage.codec import Columns, decode_columns, drop_rows
+from dynamo_ray.storage.codec import Columns, decode_payload, drop_rows
 from dynamo_ray.storage.damage import NODE, NOTHING, PARTITIONS, Damage, Validator
-from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import MalformedBatchError, MissingFileError, StorageError
+from dynamo_ray.storage.disk import Disk, size_or_zero
+from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import (
     CLOSED,
     SEGMENT_BYTES,
@@ -86,9 +86,7 @@ class Replay:
 
     def run(self) -> None:
         numbers = list_segments(self._disk)
-        for number in numbers:
-            with suppress(StorageError):
-                self._total_bytes += self._disk.size(segment_path(number))
+        self._total_bytes = sum(map(self._length, numbers))
         self._load_snapshot()
         firsts = [self._first(number) for number in numbers]
         last = self._last_with_frames(numbers, firsts)
@@ -140,14 +138,11 @@ class Replay:
         path, entry = file_path(generation.number, partition), generation.files[partition]
         try:
             content = read_verified_file(self._disk, path, entry)
-            whole = (
-                parse_map(content, partition, entry.records, path)
-                if self._validator is None
-                else None
-            )
-            if whole is not None and self._loader.load_map(partition, whole):
-                self.found.records += len(whole)
-                return
+            if self._validator is None:
+                whole = parse_map(content, partition, entry.records, path)
+                if whole is not None and self._loader.load_map(partition, whole):
+                    self.found.records += len(whole)
+                    return
             columns = parse_columns(content, path, partition, entry)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
@@ -279,9 +274,7 @@ class Replay:
         return None
 
     def _length(self, number: int) -> int:
-        with suppress(StorageError):
-            return self._disk.size(segment_path(number))
-        return 0
+        return size_or_zero(self._disk, segment_path(number))
 
     def _apply_frame(self, frame: Frame, content: bytes, number: int) -> None:
         found = self.found
@@ -293,7 +286,7 @@ class Replay:
             found.position = frame.position
         if frame.kind == CLOSED:
             return
-        columns = self._columns(frame)
+        columns = decode_payload(frame.payload, len(found.maps))
         if columns is None:
             self._damaged_frame(frame, content, number, is_covered)
             return
@@ -348,15 +341,6 @@ class Replay:
         found.records += records
         found.position = position
         return end, frames, last
-
-    def _columns(self, frame: Frame) -> Columns | None:
-        if frame.payload is None:
-            return None
-        try:
-            columns = decode_columns(frame.payload)
-        except MalformedBatchError:
-            return None
-        return columns if max(columns.partitions) < len(self.found.maps) else None
 
     def _validated(
         self, columns: Columns, path: str, place: tuple[int, int], is_covered: bool = False

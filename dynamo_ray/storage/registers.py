@@ -37,9 +37,8 @@ def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> Non
     for partition in doubted:
         registers = maps[partition]
         if META_KEY in registers:
-            registers[META_KEY] = (
-                decode_meta(registers[META_KEY])._replace(voting_as=b"").to_bytes()
-            )
+            meta = decode_meta(registers[META_KEY])
+            registers[META_KEY] = meta._replace(voting_as=b"").to_bytes()
 
 
 @contextmanager

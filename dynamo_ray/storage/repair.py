@@ -12,10 +12,9 @@ from collections.abc import Iterator
 
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.checksummed import TEMP_SUFFIX as BESIDE
-from dynamo_ray.storage.codec import Columns, Record, decode_columns, drop_rows, encode_columns
+from dynamo_ray.storage.codec import Record, decode_payload, drop_rows, encode_columns
 from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import MalformedBatchError
 from dynamo_ray.storage.examine import validator_for, view_damages
 from dynamo_ray.storage.frames import (
     CLOSED,
@@ -74,11 +73,8 @@ def _save_damaged_files(disk: Disk, found: Recovery) -> None:
 def _take_snapshot(store: Store, found: Recovery) -> None:
     snapshot = store.begin_snapshot()
     for partition, states in enumerate(found.maps):
-        hints = found.hints
-        snapshot.write(
-            partition,
-            (Record(partition, k, state, hints.get(k, b"")) for k, state in states.items()),
-        )
+        records = (Record(partition, k, one, found.hints.get(k, b"")) for k, one in states.items())
+        snapshot.write(partition, records)
     snapshot.finish()
 
 
@@ -90,17 +86,15 @@ def _replace(
     stop = _first(disk, owner, later[0]) if later else None
     content = disk.read(path, 0, READ_BYTES_MAX)
     first = _first(disk, owner, number)
-    rewritten: list[bytes] = []
-    if first is not None:
-        rewritten.append(segment_header(owner, number, first))
-        pieces = scan(content, owner.seed, number)
-        frames = [one for one in pieces if isinstance(one, Frame)]
-        kept = [one for one in frames if stop is None or one.position < stop]
-        rewritten += _rewritten(kept, owner, number, partitions, validator)
-    if rewritten:
-        disk.write(path + BESIDE, rewritten)
-        disk.sync(path + BESIDE)
-    quarantine.replace(disk, path, path + BESIDE if rewritten else "")
+    if first is None:
+        quarantine.replace(disk, path, "")
+        return
+    frames = [one for one in scan(content, owner.seed, number) if isinstance(one, Frame)]
+    kept = [one for one in frames if stop is None or one.position < stop]
+    rewritten = _rewritten(kept, owner, number, partitions, validator)
+    disk.write(path + BESIDE, [segment_header(owner, number, first), *rewritten])
+    disk.sync(path + BESIDE)
+    quarantine.replace(disk, path, path + BESIDE)
 
 
 def _first(disk: Disk, owner: StoreId, number: int) -> int | None:
@@ -119,8 +113,10 @@ def _rewritten(
     for one in frames:
         payload, places = one.payload, one.partitions
         if one.kind != CLOSED:
-            columns = _valid_records(payload, partitions, validator)
-            if columns is None:
+            columns = decode_payload(payload, partitions)
+            if columns is not None:
+                columns = drop_rows(columns, {invalid.row for invalid in validator(columns)})
+            if columns is None or not columns.keys:
                 continue
             payload, places = encode_columns(columns), tuple(sorted(set(columns.partitions)))
         encoded = frame(
@@ -128,14 +124,3 @@ def _rewritten(
         )
         offset += len(encoded)
         yield encoded
-
-
-def _valid_records(payload: bytes | None, partitions: int, validator: Validator) -> Columns | None:
-    try:
-        columns = decode_columns(payload or b"")
-    except MalformedBatchError:
-        return None
-    if max(columns.partitions) >= partitions:
-        return None
-    valid = drop_rows(columns, {invalid.row for invalid in validator(columns)})
-    return valid if valid.keys else None

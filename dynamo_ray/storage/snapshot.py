@@ -13,7 +13,8 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -72,6 +73,7 @@ def list_snapshots(disk: Disk) -> list[int]:
     return sorted(int(match[1], 16) for match in found if match)
 
 
+@dataclass(eq=False)
 class SnapshotWriter:
     """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
@@ -80,29 +82,19 @@ class SnapshotWriter:
     SnapshotFailedError.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        owner: StoreId,
-        partitions: int,
-        *,
-        number: int,
-        position: int,
-        segment: int,
-    ) -> None:
-        self.number = number
-        self.position = position
-        self.is_aborted = False
-        self.is_finished = False
-        self._disk = disk
-        self._owner = owner
-        self._partitions = partitions
-        self._segment = segment
-        self._files: dict[int, FileChecksum] = {}
+    _disk: Disk
+    _owner: StoreId
+    _partitions: int
+    number: int
+    position: int
+    segment: int
+    is_aborted: bool = False
+    is_finished: bool = False
+    _files: dict[int, FileChecksum] = field(default_factory=dict)
 
     def begin(self) -> None:
         """Create the snapshot's directory."""
-        with _snapshot_errors(self._disk, self.number):
+        with self._writing():
             self._disk.make_dir(directory(self.number))
             self._disk.sync_dir("")
 
@@ -112,7 +104,7 @@ class SnapshotWriter:
 
     def write_columns(self, partition: int, slices: Iterable[Columns]) -> None:
         assert 0 <= partition < self._partitions and partition not in self._files
-        with _snapshot_errors(self._disk, self.number):
+        with self._writing():
             entry = write_slices(self._disk, file_path(self.number, partition), slices)
         if entry is not None:
             self._files[partition] = entry
@@ -129,7 +121,7 @@ class SnapshotWriter:
                 " an append failed in the log while the snapshot was being written; check the"
                 " disk's free space, then take another one"
             )
-        with _snapshot_errors(self._disk, self.number):
+        with self._writing():
             self._disk.sync_dir(directory(self.number))
             write_checksummed(self._disk, f"{directory(self.number)}/{MANIFEST}", self._manifest())
         self.is_finished = True
@@ -139,6 +131,16 @@ class SnapshotWriter:
         self.is_aborted = True
         remove(self._disk, self.number)
 
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except (WriteFailedError, SyncFailedError) as error:
+            raise SnapshotFailedError(
+                f"the snapshot {self._disk.name}/{directory(self.number)} could not be written"
+                f" ({error}); take another one"
+            ) from error
+
     def _manifest(self) -> dict[str, Any]:
         return {
             "format": FORMAT,
@@ -146,7 +148,7 @@ class SnapshotWriter:
             "node_id": self._owner.node_id.hex(),
             "generation": self.number,
             "position": self.position,
-            "segment": self._segment,
+            "segment": self.segment,
             "partitions": self._partitions,
             "files": format_checksums(self._files),
         }
@@ -386,20 +388,6 @@ class _ArrowFile:
         self._hash.update(part)
         self.size += len(part)
         return part
-
-
-class _snapshot_errors:
-    def __init__(self, disk: Disk, number: int) -> None:
-        self._where = f"{disk.name}/{directory(number)}"
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, WriteFailedError | SyncFailedError):
-            raise SnapshotFailedError(
-                f"the snapshot {self._where} could not be written ({error}); take another one"
-            ) from error
 
 
 def _slices(records: Iterable[Record]) -> Iterator[Columns]:

@@ -79,9 +79,7 @@ class Store:
         """Lock a data directory and return its store. Raises DirectoryRefusedError if unusable."""
         disk.lock(LOCK)
         try:
-            identity = identities.load(disk)
-            if identity is None:
-                identity = init_directory(disk, options)
+            identity = identities.load(disk) or init_directory(disk, options)
             check(disk, options, identity)
         except BaseException:
             disk.close()
@@ -280,12 +278,7 @@ class Store:
         self._pending_bytes = self._ready.written
         number = max([0, *list_snapshots(self._disk)]) + 1
         self._snapshot = SnapshotWriter(
-            self._disk,
-            self.owner,
-            self.identity.partitions,
-            number=number,
-            position=position,
-            segment=self._ready.number,
+            self._disk, self.owner, self.identity.partitions, number, position, self._ready.number
         )
         self._snapshot.begin()
         return self._snapshot

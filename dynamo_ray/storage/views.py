@@ -7,6 +7,7 @@ from the other nodes.
 
 from __future__ import annotations
 
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgpack
@@ -34,11 +35,6 @@ def load_view(disk: Disk) -> View | None:
 
 def read_view(folder: Path) -> View | None:
     """Return the view saved in a data directory, or None. Safe while the node is running."""
-    try:
-        disk = RealDisk(folder, create=False)
-    except StorageError:
-        return None
-    try:
+    with suppress(StorageError), closing(RealDisk(folder, create=False)) as disk:
         return load_view(disk)
-    finally:
-        disk.close()
+    return None

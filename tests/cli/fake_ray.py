@@ -14,7 +14,7 @@ from dynamo_ray.cluster import launch, running
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.core.membership.pool import Scaling, scaling
+from dynamo_ray.core.membership.pool import Scaling, pool_names, scaling_to
 from dynamo_ray.profiles.files import Profile, load_stopped, save_profile
 
 BEGUN = {
@@ -75,7 +75,7 @@ class FakeRay:
             def scale_coordinators(self, count: int, *, dry_run: bool = False) -> Scaling:
                 if fake.failure is not None:
                     raise fake.failure
-                plan = scaling(count, fake.pool)
+                plan = scaling_to(pool_names(count), fake.pool)
                 if not dry_run:
                     fake.scaled.append(count)
                     logging.getLogger("dynamo_ray.pool").info("c3 is up")

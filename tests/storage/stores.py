@@ -8,7 +8,7 @@ from typing import Any
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
-from dynamo_ray.storage.codec import Record
+from dynamo_ray.storage.codec import Record, columns_of, decode_columns, encode_columns
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.ownership import OpenOptions
@@ -21,6 +21,14 @@ PARTITIONS = 8
 WRITER = b"w" * 30
 RANDOM8 = b"r" * 8
 Held = dict[bytes, tuple[int, bytes]]
+
+
+def encode_batch(records: list[Record]) -> bytes:
+    return encode_columns(columns_of(records))
+
+
+def decode_batch(message: bytes) -> list[Record]:
+    return list(map(Record, *decode_columns(message)))
 
 
 def opening(**changes: Any) -> OpenOptions:

@@ -18,13 +18,12 @@ from dynamo_ray.storage.codec import (
     Columns,
     Record,
     columns_of,
-    decode,
     decode_columns,
-    encode,
     encode_columns,
     slice_rows,
 )
 from dynamo_ray.storage.errors import MalformedBatchError, RecordTooLargeError
+from tests.storage.stores import decode_batch, encode_batch
 
 RECORDS = st.lists(
     st.builds(
@@ -64,7 +63,7 @@ def test_arrow_schema_matches_the_documentation() -> None:
 
 def test_a_batch_can_be_read_by_any_arrow_reader() -> None:
     records = [Record(7, b"key", b"state", b""), Record(9, b"gone", None, b"n" * 8)]
-    batch = pa.ipc.read_record_batch(pa.py_buffer(encode(records)), SCHEMA)
+    batch = pa.ipc.read_record_batch(pa.py_buffer(encode_batch(records)), SCHEMA)
     batch.validate(full=True)
     assert batch.to_pylist() == [
         {"partition": 7, "key": b"key", "state": b"state", "hints": None},
@@ -74,7 +73,7 @@ def test_a_batch_can_be_read_by_any_arrow_reader() -> None:
 
 @given(RECORDS)
 def test_encoded_batch_equals_that_of_pyarrow(records: list[Record]) -> None:
-    assert encode(records) == encode_with_pyarrow(records)
+    assert encode_batch(records) == encode_with_pyarrow(records)
 
 
 @given(st.integers(0, 2**32 - 1), st.binary(max_size=40), st.binary(max_size=80))
@@ -98,8 +97,8 @@ def test_empty_hints_column_may_be_omitted_when_encoding(records: list[Record]) 
 @pytest.mark.extended
 @given(RECORDS)
 def test_decoded_batch_equals_the_encoded_records(records: list[Record]) -> None:
-    message = encode(records)
-    assert decode(message) == records
+    message = encode_batch(records)
+    assert decode_batch(message) == records
     columns = decode_columns(message)
     assert encode_columns(columns) == message
     assert list(columns.keys) == [record.key for record in records]
@@ -118,7 +117,7 @@ def test_python_and_pyarrow_column_encoders_give_the_same_bytes(records: list[Re
 def test_empty_state_and_missing_state_stay_distinct() -> None:
     for size in (1, ARROW_ENCODE_ROWS):
         records = [Record(0, b"", b"", b""), Record(0, b"", None, b"")] * size
-        assert decode(encode(records)) == records
+        assert decode_batch(encode_batch(records)) == records
 
 
 def test_slice_of_columns_equals_columns_of_the_record_slice() -> None:
@@ -131,13 +130,13 @@ def test_column_over_the_arrow_size_limit_is_refused(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(codec, "COLUMN_BYTES_MAX", 1000)
     for size in (1, ARROW_ENCODE_ROWS):
         with pytest.raises(RecordTooLargeError, match="smaller"):
-            encode([Record(0, b"k", b"x" * 1001, b"")] * size)
+            encode_batch([Record(0, b"k", b"x" * 1001, b"")] * size)
 
 
 # ---- malformed input
 
 
-MESSAGE = encode(
+MESSAGE = encode_batch(
     [Record(n, b"key %d" % n, b"state %d" % n if n % 3 else None, b"") for n in range(9)]
 )
 
@@ -145,9 +144,9 @@ MESSAGE = encode(
 def test_truncated_or_extended_batch_is_refused() -> None:
     for size in range(len(MESSAGE)):
         with pytest.raises(MalformedBatchError):
-            decode(MESSAGE[:size])
+            decode_batch(MESSAGE[:size])
     with pytest.raises(MalformedBatchError):
-        decode(MESSAGE + bytes(8))
+        decode_batch(MESSAGE + bytes(8))
 
 
 def test_changed_header_is_refused_and_changed_body_never_crashes() -> None:
@@ -156,7 +155,7 @@ def test_changed_header_is_refused_and_changed_body_never_crashes() -> None:
             changed = bytearray(MESSAGE)
             changed[at] ^= mask
             try:
-                decode(bytes(changed))
+                decode_batch(bytes(changed))
             except MalformedBatchError:
                 continue
             assert at >= HEAD.size, f"a change to header byte {at} was not detected"
@@ -168,22 +167,22 @@ def test_huge_and_negative_lengths_in_a_batch_are_refused(place: int, value: int
     forged = bytearray(MESSAGE)
     struct.pack_into("<q", forged, 8 * place, value)
     with pytest.raises(MalformedBatchError):
-        decode(bytes(forged))
+        decode_batch(bytes(forged))
 
 
 def test_offsets_that_lead_out_of_the_message_are_refused() -> None:
-    message = encode([Record(0, b"key", b"state", b"")])
+    message = encode_batch([Record(0, b"key", b"state", b"")])
     ends = message.index(struct.pack("<2i", 0, 3))
     for start, end in ((0, 4), (0, -1), (-1, 3), (3, 0), (0, 2**31 - 1), (4, 4)):
         forged = bytearray(message)
         struct.pack_into("<2i", forged, ends, start, end)
         with pytest.raises(MalformedBatchError):
-            decode(bytes(forged))
+            decode_batch(bytes(forged))
 
 
 def test_decreasing_offsets_and_empty_batches_are_refused() -> None:
     for size in (2, ARROW_ENCODE_ROWS):
-        message = encode([Record(0, b"abc", None, b"")] * size)
+        message = encode_batch([Record(0, b"abc", None, b"")] * size)
         ends = message.index(struct.pack("<3i", 0, 3, 6))
         forged = bytearray(message)
         struct.pack_into("<3i", forged, ends, 0, 6, 3)
@@ -192,10 +191,10 @@ def test_decreasing_offsets_and_empty_batches_are_refused() -> None:
         else:
             struct.pack_into("<3i", forged, ends, 0, 7, 6)
         with pytest.raises(MalformedBatchError):
-            decode(bytes(forged))
+            decode_batch(bytes(forged))
     nothing = codec._head(0, 0, 0, 0, 0, 0)
     with pytest.raises(MalformedBatchError):
-        decode(nothing + bytes(struct.unpack_from("<q", nothing, 40)[0]))
+        decode_batch(nothing + bytes(struct.unpack_from("<q", nothing, 40)[0]))
 
 
 def test_batch_with_other_schema_compression_or_noise_is_refused() -> None:
@@ -213,4 +212,4 @@ def test_batch_with_other_schema_compression_or_noise_is_refused() -> None:
     noise = [rng.randbytes(rng.randrange(2000)) for _ in range(200)]
     for message in (fewer, written, written[-600:], b"", bytes(1000), *noise):
         with pytest.raises(MalformedBatchError):
-            decode(message)
+            decode_batch(message)

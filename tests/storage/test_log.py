@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_ray.storage import codec
 from dynamo_ray.storage import log as logs
-from dynamo_ray.storage.codec import Record, columns_of, decode
+from dynamo_ray.storage.codec import Record, columns_of
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     RecordTooLargeError,
@@ -18,7 +18,15 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.log import list_segments, payloads, segment_path
 from tests.storage.disks import MemoryDisk, Stopped
-from tests.storage.stores import held, looked_at, record, recovered, replayed, started
+from tests.storage.stores import (
+    decode_batch,
+    held,
+    looked_at,
+    record,
+    recovered,
+    replayed,
+    started,
+)
 
 FIRST = segment_path(1)
 
@@ -48,7 +56,7 @@ def test_a_large_group_becomes_several_frames_in_one_write(monkeypatch: pytest.M
     monkeypatch.setattr(logs, "PACKED_BYTES_MAX", 1000)
     records = [record(n, size=n) for n in range(100)]
     parts = list(payloads(columns_of(records)))
-    assert [one for _, payload in parts for one in decode(payload)] == records
+    assert [one for _, payload in parts for one in decode_batch(payload)] == records
     assert len(parts) > 5 and all(len(payload) <= 1000 for _, payload in parts)
     disk = MemoryDisk()
     store = started(disk)

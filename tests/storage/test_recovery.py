@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from dynamo_ray.native import module
 from dynamo_ray.storage import recovery, snapshot
-from dynamo_ray.storage.codec import Record, encode
+from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.frames import (
     FRAME_BYTES,
     FRAME_MAGIC,
@@ -42,6 +42,7 @@ from tests.storage.stores import (
     OTHER,
     OWNER,
     PARTITIONS,
+    encode_batch,
     held,
     looked_at,
     opening,
@@ -343,7 +344,7 @@ def test_frame_copied_to_another_position_is_not_accepted() -> None:
 def test_frame_of_another_segment_or_node_is_not_accepted() -> None:
     disk = written(EVEN)
     content, target = disk.read(FIRST), frames_in(disk)[2]
-    payload = encode([Record(2, b"key 2", b"foreign", b"")])
+    payload = encode_batch([Record(2, b"key 2", b"foreign", b"")])
     foreign_frames = [
         frame(SEED, 2, target.start, target.position, [2], payload),
         frame(SEED, 1, target.start + 8, target.position, [2], payload),
@@ -359,7 +360,7 @@ def test_frame_of_another_segment_or_node_is_not_accepted() -> None:
 
 
 def test_frame_bytes_inside_a_value_are_not_read_as_a_frame() -> None:
-    inside = frame(SEED, 1, 5000, 2, [2], encode([Record(2, b"key 2", b"smuggled", b"")]))
+    inside = frame(SEED, 1, 5000, 2, [2], encode_batch([Record(2, b"key 2", b"smuggled", b"")]))
     value = segment_header(OWNER, 1, 1) + inside * 3
     disk = written([[Record(1, b"key 1", value, b"")], [record(3)]])
     assert looked_at(disk.killed()).maps[1] == {b"key 1": value}
@@ -440,7 +441,7 @@ def test_a_frame_of_an_unknown_kind_is_damage() -> None:
 def test_frame_of_a_nonexistent_partition_is_damage() -> None:
     disk = written()
     content = disk.read(FIRST)
-    payload = encode([Record(99, b"key", b"state", b"")])
+    payload = encode_batch([Record(99, b"key", b"state", b"")])
     more = frame(SEED, 1, len(content), 6, [99], payload)
     found = looked_at(with_bytes(disk, FIRST, content + more))
     assert found.suspect and held(found) == TRUTH
@@ -576,7 +577,7 @@ def test_replay_of_malformed_records_is_the_same_without_fast_path(
     log = bytearray(disk.read(path))
     for number in range(150):
         rows = rng.choice((1, 1, 2, 9))
-        payload = bytearray(encode([record(number + i) for i in range(rows)]))
+        payload = bytearray(encode_batch([record(number + i) for i in range(rows)]))
         for _ in range(rng.randint(0, 2)):
             at = rng.randrange(len(payload)) & rng.choice((-1, -8))
             payload[at] = rng.choice((0, 1, 255, payload[at] ^ 1 << rng.randrange(8)))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from dynamo_ray.core.versions.version import Kind
-from dynamo_ray.storage.codec import Record, encode
+from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.damage import NOTHING, PARTITIONS
 from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import (
@@ -27,6 +27,7 @@ from tests.storage.disks import MemoryDisk, Stopped
 from tests.storage.stores import (
     OWNER,
     RANDOM8,
+    encode_batch,
     held,
     looked_at,
     opening,
@@ -289,7 +290,7 @@ def test_invalid_row_with_valid_checksum_is_quarantined_by_repair(why: str, wher
 
 def test_malformed_hints_quarantine_their_partition() -> None:
     disk = DISK.killed()
-    odd = encode([written_by_a_node(30)._replace(hints=b"node-abc" + b"odd")])
+    odd = encode_batch([written_by_a_node(30)._replace(hints=b"node-abc" + b"odd")])
     last = SEGMENTS[-1]
     number, size = int(last[4:20], 16), disk.size(last)
     position = looked_at(DryRunDisk(disk)).position + 1

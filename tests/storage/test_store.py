@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.sim.virtual.disk import SimulatedDisk
-from dynamo_ray.storage.codec import Record, columns_of, encode
+from dynamo_ray.storage.codec import Record, columns_of
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import AppendFailedError, WriteFailedError
 from dynamo_ray.storage.frames import SEGMENT_BYTES, frame
@@ -32,6 +32,7 @@ from tests.storage.stores import (
     OWNER,
     PARTITIONS,
     RANDOM8,
+    encode_batch,
     held,
     looked_at,
     opening,
@@ -314,7 +315,7 @@ def test_clean_stop_record_in_the_middle_of_the_log_is_not_trusted() -> None:
     store.close()
     path = "log-0000000000000001.dynr"
     end = disk.size(path)
-    disk.append(path, frame(OWNER.seed, 1, end, 3, [1], encode([record(1)])))
+    disk.append(path, frame(OWNER.seed, 1, end, 3, [1], encode_batch([record(1)])))
     found = looked_at(disk, boot_id="boot 2")
     assert found.frames == 2 and not found.complete
 

@@ -6,7 +6,7 @@ the settings can change. The initial ring is computed from the cluster config (D
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim
@@ -59,16 +59,7 @@ class ClusterConfig:
             "cluster_id": self.cluster_id.hex(),
             "name": self.name,
             "settings": self.settings.to_dict(),
-            "members": [
-                {
-                    "node": m.node.hex(),
-                    "name": m.name,
-                    "zone": m.zone,
-                    "weight": m.weight,
-                    "machine": m.machine,
-                }
-                for m in self.members
-            ],
+            "members": [{**asdict(one), "node": one.node.hex()} for one in self.members],
             **each,
             **({"revision": self.revision} if self.revision else {}),  # older releases ignore it
         }

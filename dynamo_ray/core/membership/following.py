@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any
 
@@ -139,9 +139,8 @@ class Follower:
         self._gone_since = {one.node: self._gone_since.get(one.node, now) for one in gone}
         self._starting_since = {m.node: self._starting_since.get(m.node, now) for m in starting}
         if not self.needs_statuses(seen):
-            return replace(
-                self.renewed(), waiting=(*_unused(seen, self.journal),)[:MAX_SENTENCES]
-            ), []
+            waiting = tuple(_unused(seen, self.journal))[:MAX_SENTENCES]
+            return replace(self.renewed(), waiting=waiting), []
         lost = {node for node, at in self._gone_since.items() if now - at >= seen.replace_after_s}
         late = {node for node, at in self._starting_since.items() if now - at >= START_S}
         drained = (one for one in seen.members.values() if self.journal.emptying.get(one.node))
@@ -184,25 +183,21 @@ def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
             yield from [machine] * (wanted - nodes[machine.name])
 
 
+@dataclass
 class _Round:
     """One round of decisions to add, drain or replace nodes, from one observation of the cluster.
 
-    `lost` holds the nodes that have been gone for the set time, and `late` the new nodes that
+    `_lost` holds the nodes that have been gone for the set time, and `_late` the new nodes that
     other changes no longer wait for.
     """
 
-    def __init__(
-        self,
-        journal: Journal,
-        seen: Observation,
-        lost: Collection[NodeId],
-        late: Collection[NodeId],
-        wall_s: float,
-    ) -> None:
-        self.journal = journal
-        self.effects: list[FollowerEffect] = []
-        self._seen, self._lost, self._late, self._wall_s = seen, lost, late, wall_s
-        self._waiting: list[str] = []
+    journal: Journal
+    _seen: Observation
+    _lost: Collection[NodeId]
+    _late: Collection[NodeId]
+    _wall_s: float
+    effects: list[FollowerEffect] = field(default_factory=list)
+    _waiting: list[str] = field(default_factory=list)
 
     def decide(self, problems: Sequence[str]) -> None:
         self._note_results()
@@ -220,6 +215,9 @@ class _Round:
 
     def _update(self, **changes: Any) -> None:
         self.journal = replace(self.journal, **changes)
+
+    def _is_ending(self, node: Member) -> bool:
+        return self.journal.ending is not None and self.journal.ending.node == node.node
 
     def _report(self, text: str) -> None:
         self._update(done=(*self.journal.done, (self._wall_s, text))[-MAX_SENTENCES:])
@@ -251,16 +249,11 @@ class _Round:
         self._monitor_replacement()
 
     def _monitor_replacement(self) -> None:
-        replacement = self._seen.members.get(self.journal.heir)
-        if replacement and (
-            not self._seen.has_data(replacement) or self._seen.lacks_votes(replacement)
-        ):
-            self._waiting.append(
-                f"{replacement.name} is copying the data of the node that it replaced"
-            )
-            return
-        if replacement:
-            self._report(f"restored all copies on {replacement.name}")
+        if new := self._seen.members.get(self.journal.heir):
+            if not self._seen.has_data(new) or self._seen.lacks_votes(new):
+                self._waiting.append(f"{new.name} is copying the data of the node that it replaced")
+                return
+            self._report(f"restored all copies on {new.name}")
         self._update(heir=b"")
 
     # ---- new machines
@@ -294,8 +287,7 @@ class _Round:
     def _start_nodes(self) -> None:
         for new in self.journal.starting:
             status = self._seen.statuses.get(new.name)
-            is_ending = self.journal.ending and self.journal.ending.node == new.node
-            if status is None and self._seen.stays(new.machine) and not is_ending:
+            if status is None and self._seen.stays(new.machine) and not self._is_ending(new):
                 self.effects.append(StartNode(new))
             problem = (status or {}).get("problem")
             how = f"cannot start ({problem})" if problem else "is starting"
@@ -311,11 +303,8 @@ class _Round:
         seen, copies = self._seen, self._seen.placement.ring.copies
         has_room = len({one.machine for one in seen.staying}) >= copies
         for one in seen.members.values():
-            if (
-                one.machine in seen.draining
-                and one.weight
-                and one.node not in self.journal.emptying
-            ):
+            is_emptying = one.node in self.journal.emptying
+            if one.machine in seen.draining and one.weight and not is_emptying:
                 if has_room:
                     self._update(emptying={**self.journal.emptying, one.node: one.weight})
                     self._report(f"began to empty {one.name}, as Ray drains machine {one.machine}")
@@ -330,9 +319,8 @@ class _Round:
 
     def _is_kept(self, node: Member) -> bool:
         """Return whether to stop draining `node`: its machine is back, or it was given a weight."""
-        is_ending = self.journal.ending is not None and self.journal.ending.node == node.node
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
-        return has_weight and self._seen.stays(node.machine) and not is_ending
+        return has_weight and self._seen.stays(node.machine) and not self._is_ending(node)
 
     def _set_weights(self) -> None:
         for one in filter(self._seen.is_up, self._emptying()):
@@ -378,7 +366,7 @@ class _Round:
         for one in filter(seen.is_gone, [*seen.members.values(), *self.journal.starting]):
             # A node that an operator has drained may be away for maintenance.
             is_used = one.weight or seen.slots[one.node] or one.node in self.journal.emptying
-            if not is_used or (self.journal.ending and self.journal.ending.node == one.node):
+            if not is_used or self._is_ending(one):
                 continue
             if why := self._too_early(one) or self._objection(one) or self._end(one):
                 verb = "replaced" if seen.slots[one.node] else "removed"
@@ -403,10 +391,8 @@ class _Round:
         if not self._seen.slots[lost.node]:
             replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
-            replacement, what = (
-                new.node,
-                f"replaced {lost.name} with {new.name} on machine {new.machine}",
-            )
+            replacement = new.node
+            what = f"replaced {lost.name} with {new.name} on machine {new.machine}"
         elif self._expects_nodes():
             return "its replacement is not up yet"
         elif failed := listed(self._failed_temporary()):
@@ -497,11 +483,9 @@ class _Round:
         self.effects.append(Publish(view))
 
     def _slots_to_drain(self) -> list[int]:
-        seen, ring, ending = self._seen, self._seen.placement.ring, self.journal.ending
+        seen, ring = self._seen, self._seen.placement.ring
         # A node that is being replaced gives its slots only to its replacement.
-        sources = (
-            m for m in seen.owners if seen.is_up(m) and not (ending and ending.node == m.node)
-        )
+        sources = (m for m in seen.owners if seen.is_up(m) and not self._is_ending(m))
         drained = (one for one in sources if one.machine in seen.draining and not one.weight)
         # A partition takes all its transfers from one plan, which keeps its copies apart.
         busy = {slot // ring.copies for slot in seen.placement.under_way}

@@ -51,8 +51,6 @@ class BucketEntries:
 
 def missing_entries(view: View, other: View) -> View:
     """Return the entries of `other` that `view` does not have."""
-    if view is other:
-        return View()
     return View(*(_missing_entries(getattr(view, part), getattr(other, part)) for part in _PARTS))
 
 
@@ -80,7 +78,6 @@ class Gossip:
     def __init__(self, view: View) -> None:
         self._view = View()
         self._digests = [0] * BUCKETS
-        self.digests = Digests(b"")
         self._news = View()
         self.on_view(view)
         self._news = View()  # the initial view is not news; comparing digests spreads it

@@ -106,9 +106,6 @@ class Levels:
         if view.records is not self._records:
             self._records, self._groups = view.records, {}
             for record in view.nodes().values():
-                self._groups.setdefault(self._of(record), []).append(record)
+                inferred = self._from_status.get((record.member, record.incarnation), 0)
+                self._groups.setdefault(published_level(record) or inferred, []).append(record)
         return self._groups
-
-    def _of(self, record: MemberRecord) -> int:
-        known = self._from_status.get((record.member, record.incarnation), 0)
-        return published_level(record) or known

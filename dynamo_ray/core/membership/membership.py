@@ -93,7 +93,10 @@ class View:
     """Maps each node that has left to its replacement, or to b"" if it was removed."""
 
     def with_records(self, records: Iterable[MemberRecord]) -> View:
-        return merge_views(self, View({record.key: record for record in _latest(records)}))
+        latest: dict[Key, MemberRecord] = {}
+        for record in records:
+            latest[record.key] = max(record, latest.get(record.key, record))
+        return merge_views(self, View(latest))
 
     with_facts = with_records  # its name until release 0.5, kept for programs that embed servers
 
@@ -141,15 +144,9 @@ def merge_views(a: View, b: View) -> View:
     transfer_requests = _without(requests, lapsed)
     records = _greater(a.records, b.records)
     records = _without(records, records.keys() & {(NODE_ROLE, node) for node in removals})
-    parts = (
-        (records, a.records),
-        (slots, a.slots),
-        (transfer_requests, a.transfer_requests),
-        (removals, a.removals),
-    )
-    if all(merged is held or merged == held for merged, held in parts):
-        return a
-    return View(records, slots, transfer_requests, removals)
+    parts = records, slots, transfer_requests, removals
+    # Tuples compare their items by identity first, so unchanged parts cost nothing.
+    return a if parts == (a.records, a.slots, a.transfer_requests, a.removals) else View(*parts)
 
 
 def _without(entries: Mapping[K, V], keys: Set[K]) -> Mapping[K, V]:
@@ -164,13 +161,6 @@ def _greater(a: Mapping[K, V], b: Mapping[K, V]) -> Mapping[K, V]:
 def _lower(a: Mapping[bytes, bytes], b: Mapping[bytes, bytes]) -> Mapping[bytes, bytes]:
     newer = {node: by for node, by in b.items() if (held := a.get(node)) is None or by < held}
     return {**a, **newer} if newer else a
-
-
-def _latest(records: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
-    latest: dict[Key, MemberRecord] = {}
-    for record in records:
-        latest[record.key] = max(record, latest.get(record.key, record))
-    return latest.values()
 
 
 def view_from(rows: Iterable[Any]) -> View:

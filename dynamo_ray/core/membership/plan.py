@@ -82,15 +82,15 @@ def plan(
     _check_names(ring, leaving, [member.name for member in coming])
     by_name = {member.name: member for member in ring.members}
     exchanged = {by_name[old].node: new.node for old, new in replaced.items()}
-    members = [
-        replaced.get(member.name, member) for member in ring.members if member.name not in remove
-    ]
-    after = _with_replacements(ring, exchanged, replaced)
+    members = tuple(replaced.get(member.name, member) for member in ring.members)
+    staying = [member for member in members if member.name not in remove]
+    slots = tuple(exchanged.get(node, node) for node in ring.slots)
+    after = replace(ring, members=members, slots=slots)
     try:
         if changed:
             after = reclaim(after, changed)
         if add or remove:
-            after = reclaim(after, [*members, *add])
+            after = reclaim(after, [*staying, *add])
     except ValueError as error:
         raise PlanError(str(error)) from error
     return Plan(ring, after, frozenset(exchanged))
@@ -110,15 +110,6 @@ def rebalance_moves(placement: Placement) -> dict[int, NodeId]:
     The result is empty while other moves are in progress, because those will change the ring.
     """
     return {} if placement.under_way else plan_rebalance(placement.ring).targets
-
-
-def _with_replacements(
-    ring: Ring, exchanged: Mapping[NodeId, NodeId], replaced: Mapping[str, Member]
-) -> Ring:
-    members = tuple(replaced.get(member.name, member) for member in ring.members)
-    return replace(
-        ring, members=members, slots=tuple(exchanged.get(node, node) for node in ring.slots)
-    )
 
 
 def _check_names(ring: Ring, leaving: Sequence[str], coming: Sequence[str]) -> None:

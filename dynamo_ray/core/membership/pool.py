@@ -81,11 +81,6 @@ def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict
     }
 
 
-def scaling(count: int, present: Mapping[str, str]) -> Scaling:
-    """Return which coordinators to start and to stop so that the pool has `count` of them."""
-    return scaling_to(pool_names(count), present)
-
-
 def scaling_to(wanted: tuple[str, ...], present: Mapping[str, str]) -> Scaling:
     """Return which coordinators to start and to stop so that the pool consists of `wanted`.
 
@@ -109,10 +104,7 @@ def leave_record(record: MemberRecord, wall_ms: int) -> MemberRecord:
 
 
 def find_leave_record(name: str, view: View) -> MemberRecord | None:
-    return next(
-        (record for record in view.coordinators() if record.name == name and _has_left(record)),
-        None,
-    )
+    return next((one for one in view.coordinators() if one.name == name and _has_left(one)), None)
 
 
 def refutation(

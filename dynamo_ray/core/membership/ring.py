@@ -178,11 +178,6 @@ class Ring:
         return places if len(set(places.values())) > 1 else {}
 
     @cached_property
-    def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The ring's preference lists, without duplicates, indexed by `route_key(partition)`."""
-        return tuple((*owners, *self.spares(owners)) for owners in self.route_owners)
-
-    @cached_property
     def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
         """The ring's lists of owners, without duplicates, indexed by `route_key(partition)`."""
         return tuple(dict.fromkeys(self._owners))

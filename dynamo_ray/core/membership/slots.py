@@ -45,11 +45,8 @@ class Placement:
             members = self.ring.members
         else:
             members = _members_of(self.config, merged)
-        if (members, merged.slots, merged.removals) == (
-            self.ring.members,
-            before.slots,
-            before.removals,
-        ):
+        has_same_owners = (merged.slots, merged.removals) == (before.slots, before.removals)
+        if has_same_owners and members == self.ring.members:
             return replace(self, view=merged)
         ring = _ring_of(self.founded, members, merged)
         assert len(ring.slots) == len(self.ring.slots)
@@ -64,13 +61,12 @@ class Placement:
         return self._under_way(sorted(self.view.transfer_requests))
 
     def _under_way(self, slots: Iterable[int]) -> dict[int, TransferRequest]:
-        members = self._members
-        found: dict[int, TransferRequest] = {}
-        for slot, request in self._transfer_requests(slots):
-            owners = self.ring.owners(slot // self.ring.copies)
-            if request.target in members and request.target not in owners:
-                found[slot] = request
-        return found
+        return {
+            slot: request
+            for slot, request in self._transfer_requests(slots)
+            if request.target in self._members
+            and request.target not in self.ring.owners(slot // self.ring.copies)
+        }
 
     def requested(self, node: NodeId) -> dict[int, TransferRequest]:
         return self._under_way(self.ring.slots_of(node))

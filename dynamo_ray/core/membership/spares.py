@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from heapq import merge
 
 Place = tuple[str, str]  # zone, machine
@@ -54,14 +55,12 @@ class SpareOrder:
         yield from sorted(later)
 
 
+@dataclass(slots=True, eq=False)
 class Spares:
     """The fallback nodes that follow `owners` in their preference list, computed lazily."""
 
-    __slots__ = ("_order", "_owners")
-
-    def __init__(self, order: SpareOrder, owners: Sequence[bytes]) -> None:
-        self._order = order
-        self._owners = owners
+    _order: SpareOrder
+    _owners: Sequence[bytes]
 
     def __iter__(self) -> Iterator[bytes]:
         return self._order.after(self._owners)

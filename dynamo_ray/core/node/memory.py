@@ -32,9 +32,8 @@ def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
     else:  # the C tables are much more compact and report their own size
         held = sum(of.__sizeof__() for of in (*maps, *registers))
     if exact is not None:
-        held += (
-            TIMER_OVERHEAD * len(exact.acceptor.ttl_started_at) + DUE_OVERHEAD * exact.tracked_keys
-        )
+        held += TIMER_OVERHEAD * len(exact.acceptor.ttl_started_at)
+        held += DUE_OVERHEAD * exact.tracked_keys
     put_ids = sum(
         PUT_ID_OVERHEAD * len(of) if isinstance(of, dict) else of.__sizeof__()
         for of in replica.puts.generations

@@ -6,10 +6,8 @@ between other requests, and queries wait until it is complete.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from itertools import accumulate
 
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Wake
@@ -17,6 +15,7 @@ from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
 from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
+from dynamo_ray.core.replica.pages import count_fitting
 from dynamo_ray.core.replica.replica import Replica
 
 MAX_KEYS = 1000
@@ -86,7 +85,7 @@ class RangeQueries:
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
         if not message.exact:
             left = list(map(strip_values, states))
-            if (fits := _count_fitting(left)) < len(keys):  # states with many siblings can be large
+            if (fits := count_fitting(left, PAGE_BYTES)) < len(keys):  # siblings can be many
                 keys, left, is_last = keys[:fits], left[:fits], False
             return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.pending_at(keys))]
         if exact is None:
@@ -97,7 +96,3 @@ class RangeQueries:
         return exact.registers.reply_after_all(
             to, Ranged(keys, summaries, is_last, doubted, cutoffs)
         )
-
-
-def _count_fitting(states: Sequence[bytes]) -> int:
-    return max(1, bisect_right(list(accumulate(map(len, states))), PAGE_BYTES))

@@ -53,20 +53,18 @@ class DiskSpace:
     @property
     def wants_snapshot(self) -> bool:
         """Whether to take a snapshot ahead of schedule, so that the old log can be deleted."""
-        return (
-            self.is_tight
-            and self.held < self.free
-            and self.grown > max(MIN_GROWTH, self.held // GROWTH_DIVISOR)
-        )
+        return self.is_tight and self.held < self.free and self._has_grown
+
+    @property
+    def _has_grown(self) -> bool:
+        return self.grown > max(MIN_GROWTH, self.held // GROWTH_DIVISOR)
 
     @property
     def missing(self) -> int:
         """The bytes to free on the disk before the node accepts new data again, or 0."""
         if self.free >= self.reserve or self.will_have_space:
             return 0
-        frees_enough = (
-            self.grown > max(MIN_GROWTH, self.held // GROWTH_DIVISOR) and self.log > self.reserve
-        )
+        frees_enough = self._has_grown and self.log > self.reserve
         threshold = self.reserve if frees_enough else RESUME_RATIO * self.reserve
         missing = threshold - self.free
         return ceil(missing + missing / 16)  # add a margin, in case slightly less is freed

@@ -60,8 +60,6 @@ class Reaper:
     def __init__(self, replica: Replica, ring: Ring, settings: Settings) -> None:
         times = settings.times
         self._replica = replica
-        self._ring = ring
-        self._members = [member.node for member in ring.members]
         self._purge_ms = int(times.purge_s * 1000)
         self._grace_ms = int(times.grace_s * 1000)
         self._message_ms = int(times.max_message_lifetime_s * 1000)
@@ -77,6 +75,7 @@ class Reaper:
         self._is_confirmed: list[bool] = []
         self._awaited: set[bytes] = set()
         self._reaping: set[bytes] = set()
+        self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
         self._ring = ring

@@ -17,6 +17,7 @@ docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass, field
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge
@@ -58,26 +59,21 @@ class RecordComplete:
 RebuildEffect = RequestCopy | MergeLocally | RecordComplete
 
 
+@dataclass(slots=True)
 class _Progress:
-    __slots__ = ("after", "complete", "is_last", "merged", "node", "tried", "until")
-
-    def __init__(self) -> None:
-        self.merged: dict[bytes, bool] = {}  # owner -> whether its copy was complete
-        self.tried: set[bytes] = set()
-        self.until = 0.0
-        self.node = b""
-        self._restart()
+    merged: dict[bytes, bool] = field(default_factory=dict)  # owner -> was its copy complete?
+    tried: set[bytes] = field(default_factory=set)
+    until: float = 0.0
+    node: bytes = b""
+    after: bytes = b""
+    complete: bool = True
+    is_last: bool = False
 
     def begin(self, node: bytes) -> None:
         assert not self.node, "a partition is copied from one owner at a time"
         self.node = node
         self.tried.add(node)
-        self._restart()
-
-    def _restart(self) -> None:
-        self.after = b""
-        self.complete = True
-        self.is_last = False
+        self.after, self.complete, self.is_last = b"", True, False
 
 
 class Rebuild:

@@ -55,9 +55,9 @@ class Release:
         return due
 
     def has_sent(self, request: NodeRequest) -> TypeGuard[CommitTransfer]:
-        question = (
-            self._questions.get(request.partition) if isinstance(request, CommitTransfer) else None
-        )
+        if not isinstance(request, CommitTransfer):
+            return False
+        question = self._questions.get(request.partition)
         return question is not None and question.message is request
 
     def on_peer(self, request: CommitTransfer, reply: PeerResult) -> None:

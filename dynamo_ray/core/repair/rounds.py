@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.membership.ring import Ring
@@ -57,8 +58,8 @@ class _Peer:
         return out
 
     def sort_tasks(self) -> _Peer:
-        self.leads = deque(sorted(self.leads, key=_task_time))
-        self.follows = deque(sorted(self.follows, key=_task_time))
+        self.leads = deque(sorted(self.leads, key=itemgetter(1)))
+        self.follows = deque(sorted(self.follows, key=itemgetter(1)))
         return self
 
 
@@ -222,7 +223,3 @@ class RepairSchedule:
         if other.follows and other.follows[0][1] <= other.last_down_ms:
             return other.follows.popleft()[0], False
         return None
-
-
-def _task_time(task: tuple[int, int]) -> int:
-    return task[1]

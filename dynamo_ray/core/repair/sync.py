@@ -17,6 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import (
@@ -176,13 +177,7 @@ class AntiEntropy:
 
     def _fetch(self, current: Comparison) -> Fetch:
         assert not self._push_only
-        keys: list[bytes] = []
-        size = 0
-        for key, length in current.pull[:PAGE_KEYS]:
-            size += length
-            if keys and size > self._page_bytes:
-                break
-            keys.append(key)
+        keys = next(batches_of(current.pull, PAGE_KEYS, self._page_bytes))
         return Fetch(keys, [current.task.partition] * len(keys))
 
     def _merge(self, current: Comparison) -> Merge:

@@ -305,10 +305,8 @@ class TransferSource:
         # Inherited partitions came without a transfer, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
         for transfer in list(self._transfers.values()):
-            if (
-                transfer.step is not Step.PUBLISHING
-                and self._transfer_requests.get(transfer.slot) != transfer.request
-            ):
+            is_requested = self._transfer_requests.get(transfer.slot) == transfer.request
+            if transfer.step is not Step.PUBLISHING and not is_requested:
                 self._end_transfer(transfer)
         self._update_closed()
 
@@ -366,7 +364,7 @@ class TransferSource:
             return []
         transfer = self._sender(request)
         assert transfer is not None
-        out: list[Effect] = [*transfer.on_peer(request, reply, self._now_ms)]
+        out = transfer.on_peer(request, reply, self._now_ms)
         if transfer.step is Step.FAILED:
             self._abort_failed()
             if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
@@ -433,9 +431,7 @@ class TransferSource:
 
     def _schedule_wake(self) -> list[Effect]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
-        pauses_ms = [
-            transfer.sync.delay_ms for transfer in self._transfers.values() if transfer.is_copying
-        ]
+        pauses_ms = [one.sync.delay_ms for one in self._transfers.values() if one.is_copying]
         if self._is_paused or not any(pauses_ms):
             return []
         self._is_paused = True
@@ -454,15 +450,14 @@ class TransferSource:
                 partition, size, votes = slot // self._copies, self._page_bytes, None
                 if self._acceptor is not None:
                     votes = VoteTransfer(self._acceptor, partition, size)
-                assert (
-                    partition not in self._replica.doubted and request.target != self._replica.node
-                )
+                assert partition not in self._replica.doubted
+                assert request.target != self._replica.node
                 transfer = SlotTransfer(
                     self._replica, self._limiter, size, slot, partition, request, votes
                 )
                 transfer.is_unthrottled = slot in self._unthrottled
                 self._transfers[slot] = transfer
-                return [*transfer.offer()]
+                return transfer.offer()
         return []
 
     def _may_offer(self, slot: int, request: TransferRequest) -> bool:
@@ -478,15 +473,11 @@ class TransferSource:
             return []
         out = [effect for transfer in ready for effect in transfer.close(self._now_ms)]
         self._update_closed()
-        return [*out]
+        return out
 
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
-        if (
-            is_last
-            or len(ready) >= self._batch_slots
-            or any(transfer.is_unthrottled for transfer in ready)
-        ):
+        if is_last or len(ready) >= self._batch_slots or any(one.is_unthrottled for one in ready):
             return True
         changed = self._replica.forest.changed
         return sum(changed(transfer.partition) for transfer in ready) > MAX_CHANGED_KEYS
@@ -523,12 +514,9 @@ class TransferSource:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _committed(self) -> list[SlotTransfer]:
-        # Return the committed transfers once their whole batch is committed, or one has waited too
-        # long.
+        # Return the committed transfers once their whole batch is, or one has waited too long.
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         committed = [transfer for transfer in closed if transfer.step is Step.COMMITTED]
         waits = any(transfer.step not in COMMITTED_STEPS for transfer in closed)
-        is_late = any(
-            self._now_ms - transfer.settled_ms > MAX_COMMITTED_MS for transfer in committed
-        )
+        is_late = any(self._now_ms - one.settled_ms > MAX_COMMITTED_MS for one in committed)
         return committed if is_late or not waits else []

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, islice
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Grant, Reply, ReplyTo
@@ -146,8 +146,7 @@ class TransferTarget:
     def on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
         changes = Changes()
-        for _ in range(KEYS_PER_TICK):
-            found = next(self._keys)
+        for found in islice(self._keys, KEYS_PER_TICK):
             if found is None:
                 break
             self._remove_copy(*found, changes)

@@ -52,7 +52,7 @@ class MerkleTree:
             self._buckets[at : at + HASH_BYTES] = digests.get(bucket, EMPTY_DIGEST)
         for branch in {bucket // BUCKETS_PER_BRANCH for bucket in changed}:
             at = branch * HASH_BYTES
-            self._branches[at : at + HASH_BYTES] = _digest_over(self.buckets(branch))
+            self._branches[at : at + HASH_BYTES] = root_of(self.buckets(branch))
 
     def buckets(self, branch: int) -> bytes:
         return bytes(self._buckets[branch * WIDTH : (branch + 1) * WIDTH])
@@ -69,10 +69,6 @@ def bucket_of(key: bytes) -> int:
 
 def entry(key: bytes, state: bytes) -> bytes:
     return len(key).to_bytes(4, "big") + key + digest(state)
-
-
-def root_of(branches: bytes) -> bytes:
-    return _digest_over(branches)
 
 
 def differing(ours: bytes, theirs: bytes) -> list[int]:
@@ -92,5 +88,5 @@ def _marked(taken: bytearray) -> list[int]:
     return buckets
 
 
-def _digest_over(row: bytes) -> bytes:
+def root_of(row: bytes) -> bytes:
     return EMPTY_DIGEST if row == _EMPTY else blake2b(row, digest_size=HASH_BYTES).digest()

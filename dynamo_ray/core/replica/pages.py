@@ -6,7 +6,7 @@ it gets a page that is not full. Each page reflects the data at the time of its 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
@@ -30,7 +30,7 @@ def page_of(replica: Replica, to: ReplyTo, message: Copy | Scan, max_bytes: int)
     held = replica.maps[partition]
     prefix = message.prefix if isinstance(message, CopyWithin) else b""
     keys = replica.key_index.keys_after(partition, after, COPY_KEYS, prefix)
-    fits = _count_fitting(held, keys, max_bytes)
+    fits = count_fitting((held[key] for key in keys), max_bytes)
     # If the byte limit shortened the page, report it as full so that the reader continues.
     size = COPY_KEYS if fits == len(keys) else fits
     keys = keys[:fits]
@@ -43,10 +43,12 @@ def is_ascending(after: bytes, keys: Sequence[bytes]) -> bool:
     return all(before < key for before, key in pairwise([after, *keys]))
 
 
-def _count_fitting(held: dict[bytes, bytes], keys: list[bytes], most: int) -> int:
-    size = 0
-    for count, key in enumerate(keys):
-        size += len(held[key])
-        if size > most and count:
-            return count
-    return len(keys)
+def count_fitting(states: Iterable[bytes], max_bytes: int) -> int:
+    """Return how many leading `states` fit in a page of `max_bytes`. The first one always does."""
+    size = count = 0
+    for state in states:
+        size += len(state)
+        if size > max_bytes and count:
+            break
+        count += 1
+    return count

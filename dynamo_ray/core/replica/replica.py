@@ -84,11 +84,7 @@ class Replica:
     """The data of one storage node. `maps` has one dict from key to state per partition."""
 
     def __init__(
-        self,
-        node: bytes,
-        settings: Settings,
-        maps: list[dict[bytes, bytes]],
-        owned: frozenset[int],
+        self, node: bytes, settings: Settings, maps: list[dict[bytes, bytes]], owned: frozenset[int]
     ) -> None:
         self.node = node
         self.maps = maps

@@ -8,7 +8,7 @@ persist-first in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.replica.hints import Hints
@@ -107,12 +107,13 @@ class Changes:
 
     @property
     def growth(self) -> int:
-        return growth_of(self.keys, self.before, self.after)
-
-    def latest_first(self) -> Iterator[tuple[int, bytes, bytes | None, bytes]]:
-        """Yield (partition, key, old state, old hints) for each change, newest first."""
-        for i in range(len(self.keys) - 1, -1, -1):
-            yield self.partitions[i], self.keys[i], self.before[i], self.owners[i]
+        keys, before, after = self.keys, self.before, self.after
+        if None not in before and None not in after:
+            return sum(map(len, after)) - sum(map(len, before))  # type: ignore[arg-type]
+        grown = sum(map(len, filter(None, after))) - sum(map(len, filter(None, before)))
+        grown += sum([len(key) for key, was in zip(keys, before, strict=True) if was is None])
+        grown -= sum([len(key) for key, now in zip(keys, after, strict=True) if now is None])
+        return grown
 
 
 class WriteQueue:
@@ -183,24 +184,14 @@ class WriteQueue:
             _, changes = self._queue.pop()
             undone.append(changes)
             self.held -= changes.growth
-            for partition, key, before, owners in changes.latest_first():
+            columns = changes.partitions, changes.keys, changes.before, changes.owners
+            for partition, key, before, owners in reversed(list(zip(*columns, strict=True))):
                 after = maps[partition].pop(key, None)
                 if before is not None:
                     puts.forget(replaced(before, after))
                     maps[partition][key] = before
                 hints.restore(key, partition, owners, len(before or b""))
         return undone
-
-
-def growth_of(
-    keys: Sequence[bytes], before: Sequence[bytes | None], after: Sequence[bytes | None]
-) -> int:
-    if None not in before and None not in after:
-        return sum(map(len, after)) - sum(map(len, before))  # type: ignore[arg-type]
-    grown = sum(map(len, filter(None, after))) - sum(map(len, filter(None, before)))
-    grown += sum([len(key) for key, was in zip(keys, before, strict=True) if was is None])
-    grown -= sum([len(key) for key, now in zip(keys, after, strict=True) if now is None])
-    return grown
 
 
 def size_of(maps: Sequence[Mapping[bytes, bytes]]) -> int:

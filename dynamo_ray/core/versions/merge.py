@@ -15,7 +15,6 @@ overwritten, the merge marks the put in the clock, so that reads do not return t
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import EMPTY, Clock, join
 from dynamo_ray.core.versions.duplicate_puts import (
@@ -47,6 +46,8 @@ from dynamo_ray.core.versions.version import (
     SIMPLE_WRITER,
     VERSION,
 )
+
+ByDot = Mapping[bytes, bytes]  # encoded versions by their encoded dots
 
 
 def merge(a: bytes, b: bytes) -> bytes:
@@ -104,29 +105,22 @@ def _merge_pieces(
         kept[dot] = right[dot]
     gone = left.keys() - kept.keys()
     after = assemble(clock, kept)
-    replaced = _replaced_puts(Side(a.clock, left), Side(b.clock, right), kept, replaced_here)
+    replaced = _replaced_puts([(a.clock, left), (b.clock, right)], kept, replaced_here)
     if replaced and (new := replaced - replaced_puts(clock)):
         after = with_replaced(after, new)
     after = normalize_marks(after) if has_marks(after) else after
     return after, removed_versions({dot: left[dot] for dot in gone}, table)
 
 
-class Side(NamedTuple):
-    clock: Clock
-    versions: Mapping[bytes, bytes]
-
-    def replaced(self, kept: Mapping[bytes, bytes]) -> set[bytes]:
-        gone = {one[PUT_ID] for dot, one in self.versions.items() if dot not in kept}
-        if seen := marked_puts(self.clock):
-            gone |= seen - {one[PUT_ID] for one in self.versions.values()}
-        return gone
-
-
 def _replaced_puts(
-    one: Side, other: Side, kept: Mapping[bytes, bytes], replaced_here: Collection[bytes]
+    sides: Sequence[tuple[Clock, ByDot]], kept: ByDot, replaced_here: Collection[bytes]
 ) -> set[bytes]:
     # Find the puts that were minted twice, and have one version overwritten and one in `kept`.
-    replaced = one.replaced(kept) | other.replaced(kept) | set(replaced_here)
+    replaced = set(replaced_here)
+    for clock, versions in sides:
+        replaced |= {one[PUT_ID] for dot, one in versions.items() if dot not in kept}
+        if seen := marked_puts(clock):
+            replaced |= seen - {one[PUT_ID] for one in versions.values()}
     return replaced and replaced & {version[PUT_ID] for version in kept.values()}
 
 

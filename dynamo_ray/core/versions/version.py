@@ -94,6 +94,13 @@ class MalformedStateError(ValueError):
     """Raised for bytes that are not the canonical form of any state."""
 
 
+def _corrupt(reason: str) -> MalformedStateError:
+    return MalformedStateError(
+        f"a key's state is corrupt: {reason}; if it came from a node, check the node's files with"
+        " `dynamo-ray data verify`"
+    )
+
+
 def is_simple(state: bytes) -> bool:
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_COUNTER] == state[SIMPLE_DOT_COUNTER]
 
@@ -124,9 +131,8 @@ def decode(data: bytes) -> State:
     try:
         return _decode(data)
     except (struct.error, IndexError) as error:
-        raise MalformedStateError(
-            f"a key's state is corrupt: its {len(data)} bytes are truncated or refer to an unknown"
-            " writer; if it came from a node, check the node's files with `dynamo-ray data verify`"
+        raise _corrupt(
+            f"its {len(data)} bytes are truncated or refer to an unknown writer"
         ) from error
 
 
@@ -135,10 +141,7 @@ def decode_strict(data: bytes) -> State:
     state = decode(data)
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
     if not is_compact or not all(map(_is_valid, state.versions)) or encode(state) != data:
-        raise MalformedStateError(
-            f"a key's state is corrupt: its {len(data)} bytes are not in canonical form; if it came"
-            " from a node, check the node's files with `dynamo-ray data verify`"
-        )
+        raise _corrupt(f"its {len(data)} bytes are not in canonical form")
     return state
 
 
@@ -174,16 +177,10 @@ def _is_valid(version: Version) -> bool:
 def _decode(data: bytes) -> State:
     form, n_writers, n_beyond, n_versions = HEAD.unpack_from(data)
     if form != FORMAT:
-        raise MalformedStateError(
-            f"a key's state is corrupt: its format byte is {form} instead of {FORMAT}; if it came"
-            " from a node, check the node's files with `dynamo-ray data verify`"
-        )
+        raise _corrupt(f"its format byte is {form} instead of {FORMAT}")
     end_of_clock = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
     if end_of_clock + n_versions * VERSION.size > len(data):
-        raise MalformedStateError(
-            f"a key's state is corrupt: it has {len(data)} bytes, fewer than its header requires;"
-            " if it came from a node, check the node's files with `dynamo-ray data verify`"
-        )
+        raise _corrupt(f"it has {len(data)} bytes, fewer than its header requires")
     at = HEAD.size + n_writers * WRITER.size
     table = list(WRITER.iter_unpack(data[HEAD.size : at]))
     beyond = [Dot(table[i][0], n) for i, n in BEYOND.iter_unpack(data[at:end_of_clock])]
@@ -202,10 +199,7 @@ def _versions(
         dot = Dot(table[i][0], counter)
         in_order = not versions or versions[-1].dot < dot
         if len(payload) != length or kind > Kind.PURGED or not clock.covers(dot) or not in_order:
-            raise MalformedStateError(
-                f"a key's state is corrupt: its version {dot} is truncated or invalid; if it came"
-                " from a node, check the node's files with `dynamo-ray data verify`"
-            )
+            raise _corrupt(f"its version {dot} is truncated or invalid")
         versions.append(Version(dot, kind, wall_ms, expiry_ms, put_id, payload))
     return versions
 
@@ -231,10 +225,7 @@ def version_offsets(state: bytes) -> list[int]:
     except struct.error:
         at = -1
     if at != len(state):
-        raise MalformedStateError(
-            f"a key's state is corrupt: its length fields do not add up to its size of {len(state)}"
-            " bytes; if it came from a node, check the node's files with `dynamo-ray data verify`"
-        )
+        raise _corrupt(f"its length fields do not add up to its size of {len(state)} bytes")
     return places
 
 

@@ -18,7 +18,7 @@ from dynamo_ray.core.membership.pool import (
     pool_names,
     pool_size,
     refutation,
-    scaling,
+    scaling_to,
     serving,
     try_order,
     with_leave_records,
@@ -69,7 +69,7 @@ def test_invalid_pool_size_is_refused(count: Any) -> None:
 def test_scaling_names_the_coordinators_to_start_and_to_end(
     count: int, present: dict[str, str], starts: tuple[str, ...], ends: tuple[str, ...]
 ) -> None:
-    made = scaling(count, present)
+    made = scaling_to(pool_names(count), present)
     assert (made.starts, made.ends) == (starts, ends)
     assert made.wanted == pool_names(count)
 

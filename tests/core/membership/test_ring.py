@@ -30,6 +30,10 @@ from dynamo_ray.core.membership.ring import (
 from tests.core.costly import costly
 
 
+def preference_lists(ring: Ring) -> tuple[tuple[bytes, ...], ...]:
+    return tuple((*owners, *ring.spares(owners)) for owners in ring.route_owners)
+
+
 def member(n: int, zone: str = "", weight: float = 1, machine: str = "") -> Member:
     """Return test node number `n`, with a pseudo-random id that is the same in every run."""
     return Member(hashlib.sha256(b"%d" % n).digest()[:8], f"n{n}", zone, weight, machine)
@@ -120,7 +124,7 @@ def test_a_preference_list_goes_clockwise_from_the_first_owner() -> None:
 
 def test_partitions_with_the_same_owners_share_a_preference_list() -> None:
     assert [SMALL.route_key(p) for p in range(3)] == [0, 1, 0]
-    assert SMALL.preferences == ((A.node, B.node, C.node), (B.node, C.node, A.node))
+    assert preference_lists(SMALL) == ((A.node, B.node, C.node), (B.node, C.node, A.node))
 
 
 def test_fallback_replicas_come_from_other_zones_first_then_other_machines() -> None:
@@ -239,7 +243,7 @@ def test_equal_nodes_get_equal_shares_with_few_distinct_preference_lists(size: i
     assert {abs(n - Fraction(768, size)) < 1 for n in slots_of(ring).values()} == {True}
     assert {abs(n - Fraction(256, size)) < 1 for n in firsts_of(ring).values()} == {True}
     # Each node is first owner of some partition, so there is at least one route per node.
-    assert size <= len(ring.preferences) <= size + 2
+    assert size <= len(preference_lists(ring)) <= size + 2
 
 
 def test_load_is_balanced_better_than_in_figure_8_of_the_paper() -> None:
@@ -303,8 +307,8 @@ def test_initial_ring_spreads_owners_and_lists_each_node_once_per_partition(
         order = ring.preference(partition)
         assert order[: ring.copies] == ring.owners(partition)
         assert sorted(order) == sorted(m.node for m in cluster)
-        assert ring.preferences[ring.route_key(partition)] == order
-    assert len(set(ring.preferences)) == len(ring.preferences)
+        assert preference_lists(ring)[ring.route_key(partition)] == order
+    assert len(set(preference_lists(ring))) == len(preference_lists(ring))
 
 
 def check_spread(ring: Ring) -> None:
