@@ -326,7 +326,5 @@ class CoordinatorActor(MemberActor):
             # `hosted` is looked up late, because it may not be assigned yet.
             arguments = self.config.cluster_id, lambda *call: self.hosted.call(*call)
             for service in server.add_ons:
-                threading.Thread(
-                    target=service.follow_settings, args=arguments, daemon=True
-                ).start()
+                _in_background(service.follow_settings, *arguments)
         return server

@@ -276,10 +276,8 @@ def _is_reachable(node: dict[str, Any]) -> bool:
     try:
         address = node["NodeManagerAddress"], node["NodeManagerPort"]
         socket.create_connection(address, CONNECT_S).close()
-    except ConnectionError:  # a refusal shows that the machine is up
-        return True
-    except OSError:
-        return False
+    except OSError as error:
+        return isinstance(error, ConnectionError)  # a refusal shows that the machine is up
     return True
 
 

@@ -83,11 +83,7 @@ class RayChannel(Channel):
         self._reading_ms, self._reading_at = reading_ms, time.monotonic()
 
     async def _call(
-        self,
-        request: bytes,
-        on_reply: OnReply,
-        on_failure: OnFailure,
-        timeout_s: float,
+        self, request: bytes, on_reply: OnReply, on_failure: OnFailure, timeout_s: float
     ) -> None:
         try:
             answer = await asyncio.wait_for(

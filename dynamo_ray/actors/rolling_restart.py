@@ -67,9 +67,7 @@ def observe(cluster: str) -> ObservedCluster:
     place = fleet.locate(cluster)
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators
-    calls = {
-        name: _run_at(handle, release_check.running, MACHINE) for name, handle in handles.items()
-    }
+    calls = {name: _run_at(one, release_check.running, MACHINE) for name, one in handles.items()}
     described = fleet.describe(handles, ANSWER_S)
     answering = [name for name, one in described.items() if one["state"] != "down"]
     running = replies(calls, 0)
@@ -204,15 +202,13 @@ def start_substitute(observed: ObservedCluster, encrypt: str) -> None:
     """Start a temporary coordinator to serve clients while the only regular one restarts."""
     place = replace(observed.place, encrypt=encrypt)
     ends = (TEMP_COORDINATOR,) if observed.substitute else ()
-    pool.scale(
-        place, Scaling((*_pool(observed), TEMP_COORDINATOR), (TEMP_COORDINATOR,), ends), place.host
-    )
+    change = Scaling((*_pool(observed), TEMP_COORDINATOR), (TEMP_COORDINATOR,), ends)
+    pool.scale(place, change, place.host)
 
 
 def stop_substitute(observed: ObservedCluster) -> None:
-    pool.scale(
-        observed.place, Scaling(_pool(observed), (), (TEMP_COORDINATOR,)), observed.place.host
-    )
+    change = Scaling(_pool(observed), (), (TEMP_COORDINATOR,))
+    pool.scale(observed.place, change, observed.place.host)
 
 
 def _pool(observed: ObservedCluster) -> tuple[str, ...]:

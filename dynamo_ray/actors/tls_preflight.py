@@ -29,20 +29,16 @@ def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:
         check_method(encrypt, host)
         if encrypt == SECRET:
             return {"problem": "", "authority": ""}
-        distrusting = [
-            machine for machine, one in others.items() if not _is_signed_by(encrypt, one)
-        ]
-        authority = Path(cert_paths(encrypt).authority).read_text("ascii", "ignore")
+        where = cert_paths(encrypt)
+        distrusting = [name for name, one in others.items() if not _is_signed_by(encrypt, one)]
+        authority = Path(where.authority).read_text("ascii", "ignore")
     except (CertificateError, OSError) as error:
         return {"problem": str(error), "authority": ""}
-    if distrusting:
-        where = cert_paths(encrypt)
-        return {
-            "problem": f"the certificate in {where.certificate} is not signed by the authority in"
-            f" {where.authority} on {', '.join(distrusting)}",
-            "authority": authority,
-        }
-    return {"problem": "", "authority": authority}
+    problem = (
+        f"the certificate in {where.certificate} is not signed by the authority in"
+        f" {where.authority} on {', '.join(distrusting)}"
+    )
+    return {"problem": problem if distrusting else "", "authority": authority}
 
 
 def _is_signed_by(encrypt: str, authority: str) -> bool:

@@ -166,19 +166,14 @@ class _BackupWriter:
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
         """Iterate over `pages` from a worker thread, fetching each page in the event loop."""
-        while True:
-            page = runtime.call_in_loop(self._next(pages), self._loop)
-            if isinstance(page, Exception):
-                raise _ReadError(page)
-            if page is None:
-                return
+        while (page := runtime.call_in_loop(self._next(pages), self._loop)) is not None:
             yield page
 
-    async def _next(self, pages: AsyncIterator[T]) -> T | Exception | None:
+    async def _next(self, pages: AsyncIterator[T]) -> T | None:
         try:
             page = await anext(pages, None)
         except Exception as error:
-            return error
+            raise _ReadError(error) from None
         if page is not None:
             values = page.states if isinstance(page, Rows) else [row.value for row in page]
             self._keys += len(values)

@@ -321,10 +321,11 @@ class _Restorer:
         while node not in self._failed:
             await self._nodes.reach([node])
             answer = await self._nodes.ask_owner(node, epoch, message, REQUEST_S)
-            refused_for_now = isinstance(answer, Refused) and answer.code in TRANSIENT
-            if answer is not None and (is_epoch_mismatch(answer) or not refused_for_now):
-                is_refused = isinstance(answer, Refused) and not _is_too_long(answer)
-                if is_refused and not is_epoch_mismatch(answer):
+            if is_epoch_mismatch(answer) or _is_too_long(answer):
+                return answer  # the caller regroups or splits the batch
+            is_refused = isinstance(answer, Refused)
+            if answer is not None and not (is_refused and answer.code in TRANSIENT):
+                if is_refused:
                     self._failed.add(node)
                 return answer
             if loop.time() + (wait_s := backoff.next_s()) > deadline:

@@ -53,14 +53,11 @@ class Source:
                 try:
                     rows = await asyncio.to_thread(read, unread.pop())
                 except StorageError as error:  # the file was damaged after it was verified
-                    raise self._unreadable(error) from error
+                    raise BackupRefusedError(
+                        "the restore stopped partway because a file of the backup"
+                        f" {self._folder.name}/{self.backup.name} cannot be read ({error});"
+                        " restore again from an intact copy"
+                    ) from error
                 for key, row in rows.items():
                     pending.setdefault(partition_of(key, self.partitions), {})[key] = row
             yield partition, pending.pop(partition, {})
-
-    def _unreadable(self, error: StorageError) -> BackupRefusedError:
-        return BackupRefusedError(
-            "the restore stopped partway because a file of the backup"
-            f" {self._folder.name}/{self.backup.name} cannot be read ({error}); restore again from"
-            " an intact copy"
-        )

@@ -90,10 +90,9 @@ def unsaved(held: bytes, now_ms: int) -> Decision | None:
     """Return the outcome for a key that only the cluster has; None if it is deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
-    live = live_versions(held, now_ms)
-    return (
-        Decision(Outcome.ONLY_IN_CLUSTER, SHARED.matches(live[0].payload), held) if live else None
-    )
+    if live := live_versions(held, now_ms):
+        return Decision(Outcome.ONLY_IN_CLUSTER, SHARED.matches(live[0].payload), held)
+    return None
 
 
 def _is_plain(state: bytes) -> bool:

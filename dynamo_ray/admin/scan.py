@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.messages.kinds import LIST
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -41,10 +42,10 @@ class Reader:
     # The guarantee holds even if slots move meanwhile. An owner and its stand-in count as one node.
     # Later writes may or may not be included; there is no snapshot across keys.
 
-    def __init__(self, session: Session, credentials: Credentials) -> None:
-        self.config = session.config
+    def __init__(self, config: ClusterConfig, nodes: NodeConnections) -> None:
+        self.config = config
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
-        self._nodes = NodeConnections(session.placement(), credentials, lambda: session.view)
+        self._nodes = nodes
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
 
@@ -52,21 +53,14 @@ class Reader:
     def members(self) -> list[Member]:
         return sorted(self._members.values(), key=by_name)
 
-    async def open(self) -> None:
-        await self._nodes.discover()
-
-    async def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
+    def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
         """Yield pages of a partition's keys that begin with `prefix`, with their merged states."""
-        async for rows in self._read(Copy.KIND, partition, prefix):
-            yield rows
+        return self._read(Copy.KIND, partition, prefix)
 
     async def keys(self, partition: int) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the keys of a partition in pages, including deleted keys."""
         async for rows in self._read(Scan.KIND, partition):
             yield rows.keys
-
-    def close(self) -> None:
-        self._nodes.close()
 
     async def exact(
         self, partition: int, may_wait: bool = True
@@ -172,12 +166,9 @@ class Reader:
 
 @asynccontextmanager
 async def open_reader(session: Session, credentials: Credentials) -> AsyncIterator[Reader]:
-    reader = Reader(session, credentials)
-    try:
-        await reader.open()
-        yield reader
-    finally:
-        reader.close()
+    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+        await nodes.discover()
+        yield Reader(session.config, nodes)
 
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:

@@ -221,9 +221,9 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
     if state == "up":
         lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
-    own = _with_live_keys(own) | (
-        {"exact": _with_live_keys(own["exact"])} if "exact" in own else {}
-    )
+    own = _with_live_keys(own)
+    if "exact" in own:
+        own["exact"] = _with_live_keys(own["exact"])
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
     return NodeStatus(name, state, zone, machine=machine, **reported | _fast_path(own))

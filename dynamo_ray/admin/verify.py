@@ -210,5 +210,4 @@ async def _compare(nodes: NodeConnections, partition: int) -> _Comparison:
 
 
 def _differing_rows(rows: Sequence[bytes]) -> list[int]:
-    found = {at for row in rows[1:] for at in differing(rows[0], row)}
-    return sorted(found)
+    return sorted({at for row in rows[1:] for at in differing(rows[0], row)})

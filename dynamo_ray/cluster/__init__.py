@@ -10,15 +10,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import attach, start
     from dynamo_ray.errors import ClusterNotFoundError
 
-__all__ = [
-    "Cluster",
-    "ClusterNotFoundError",
-    "attach",
-    "client_at",
-    "scan",
-    "start",
-    "status",
-]
+__all__ = ["Cluster", "ClusterNotFoundError", "attach", "client_at", "scan", "start", "status"]
 __getattr__ = names_from(
     __name__,
     {

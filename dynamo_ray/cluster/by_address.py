@@ -46,10 +46,8 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:
-        async with admin_session(arguments_for(addresses, token), members_only=False) as (
-            session,
-            credentials,
-        ):
+        arguments = arguments_for(addresses, token)
+        async with admin_session(arguments, members_only=False) as (session, credentials):
             scan_all = scan_exact if exact else scan_keys
             async with aclosing(scan_all(session, credentials)) as found:
                 async for page in found:

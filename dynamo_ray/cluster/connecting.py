@@ -180,17 +180,15 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
     )
 
 
-async def open_async(arguments: ConnectArguments, members_only: bool = False) -> AsyncClient:
-    """Create and connect an AsyncClient from `arguments`, the saved arguments of `connect`.
-
-    With `members_only`, an answer from any member is enough, even if all coordinators are down.
-    """
-    return (await open_with_token(arguments, members_only))[0]
+async def open_async(arguments: ConnectArguments) -> AsyncClient:
+    """Create and connect an AsyncClient from `arguments`, the saved arguments of `connect`."""
+    return (await open_with_token(arguments))[0]
 
 
 async def open_with_token(
     arguments: ConnectArguments, members_only: bool = False
 ) -> tuple[AsyncClient, str]:
+    """Connect, and return (client, token). With `members_only`, no coordinator needs to be up."""
     session, location = await _connect_first(arguments, members_only)
     return _client(arguments, session), location.token
 
@@ -278,8 +276,7 @@ def connect_args(
             "coordination='client' and transport='ray' cannot be used with address=...; connect"
             " by the cluster's name instead"
         )
-    unknown = defaults.keys() - {"r", "w", "strict", "timeout_s"}
-    if unknown:
+    if unknown := defaults.keys() - {"r", "w", "strict", "timeout_s"}:
         raise WrongTypeError(
             f"connect() got an unexpected keyword argument {min(unknown)!r}; the request options"
             " that it accepts are r, w, strict and timeout_s"
@@ -313,13 +310,11 @@ async def _connect_first(
         raise BadRequestError(
             "transport='ray' does not work once eventlet has patched threads; omit transport"
         )
-    locations: Iterator[Location]
     if arguments.address is None:
         locations = locations_of(arguments)
     else:
-        locations = iter(
-            [Location([*filter(None, arguments.address.split(","))], arguments.token or "")]
-        )
+        addresses = [*filter(None, arguments.address.split(","))]
+        locations = iter([Location(addresses, arguments.token or "")])
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))

@@ -12,7 +12,6 @@ import os
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from functools import reduce
 from itertools import chain
 from pathlib import Path
@@ -21,10 +20,10 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.directory import delete_record, keep_deleting, node_folders, read_stored
+from dynamo_ray.cluster.directory import StoredCluster, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import (
@@ -44,14 +43,6 @@ from dynamo_ray.storage.ownership import LOCK
 from dynamo_ray.storage.views import read_view
 
 _log = logging.getLogger("dynamo_ray.start")
-
-
-@dataclass(frozen=True, slots=True)
-class StoppedCluster:
-    config: ClusterConfig
-    folder: Path
-    machines: tuple[str, ...]
-    spread: bool = False
 
 
 def delete_cluster(
@@ -77,14 +68,14 @@ def delete_cluster(
             check_free(stopped.folder)
             names = [node.name for node in node_folders(stopped.folder)]
             delete_nodes(stopped.folder, stopped.config.cluster_id, names)
-        delete_record(stopped.folder)
+        directory.delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
     clear_abandoned()
     forget(name)
 
 
-def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoppedCluster:
+def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoredCluster:
     """Return a stopped cluster's config, directory and machines.
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
@@ -104,11 +95,10 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
             f"{folder} belongs to cluster {config.name!r}, not to {name!r}; check the cluster's"
             " name and its data directory"
         )
-    machines = {member.machine for member in config.members if member.machine}
-    return StoppedCluster(config, folder, tuple(sorted(machines)), stored.spread)
+    return stored
 
 
-def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> None:
+def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None:
     if not ray_selection.is_chosen(ray_address):
         raise BadRequestError(
             f"the data of cluster {stopped.config.name!r} is on the machines"
@@ -118,11 +108,10 @@ def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> Non
     from dynamo_ray.actors.ray_cluster import attaching
 
     attaching.attach_ray(ray_address)
-    folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, actors.placement.do_on
-    actors.placement.forget_disks(str(folder))
-    found = (
-        actors.placement.named_disks(str(folder)) if stopped.spread else actors.placement.machines()
-    )
+    placement = actors.placement
+    folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, placement.do_on
+    placement.forget_disks(str(folder))
+    found = placement.named_disks(str(folder)) if stopped.spread else placement.machines()
     views = {one.name: do_on(one.name, own_views, folder, cluster_id) for one in found}
     left = _nodes_by_machine(stopped, views)
     machines = sorted(one for one in left if left[one] is not None or one in views)
@@ -139,7 +128,7 @@ def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> Non
 
 
 def _nodes_by_machine(
-    stopped: StoppedCluster, views: Mapping[str, list[Any]]
+    stopped: StoredCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
     """Return {machine: names of the nodes to delete there, or None if they are deleted}."""
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
@@ -152,9 +141,9 @@ def _nodes_by_machine(
     return {**nodes}
 
 
-def _save_progress(stopped: StoppedCluster, left: dict[str, list[str] | None]) -> None:
+def _save_progress(stopped: StoredCluster, left: dict[str, list[str] | None]) -> None:
     with suppress(DataDirectoryError):  # a full disk must not prevent a deletion
-        keep_deleting(stopped.folder, stopped.config.cluster_id, left)
+        directory.keep_deleting(stopped.folder, stopped.config.cluster_id, left)
 
 
 def own_views(folder: Path, cluster_id: bytes) -> list[Any]:

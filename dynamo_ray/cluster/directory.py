@@ -54,6 +54,10 @@ class StoredCluster:
     deleting: dict[str, list[str] | None] = field(default_factory=dict)
     """The progress of a deletion: {machine: its nodes to delete, or None if they are deleted}."""
 
+    @property
+    def machines(self) -> list[str]:
+        return sorted({member.machine for member in self.config.members} - {""})
+
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
         return placed(self.config, reduce(merge_views, views, View()))

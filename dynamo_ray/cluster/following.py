@@ -40,9 +40,8 @@ def change(cluster: str, replace_after_s: float) -> None:
     info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)
-        pool = actors.fleet.describe(
-            actors.fleet.members(cluster, actors.fleet.COORDINATOR), actors.fleet.POLL_S
-        )
+        coordinators = actors.fleet.members(cluster, actors.fleet.COORDINATOR)
+        pool = actors.fleet.describe(coordinators, actors.fleet.POLL_S)
         if not any("following" in one for one in pool.values()):
             raise BadRequestError(
                 f"no coordinator of cluster {cluster!r} that answers can follow Ray's machines; run"

@@ -204,9 +204,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         if self._is_stopped:
             return
         actors.fleet.stop(list(actors.fleet.members(self.name).values()))
-        if late := actors.fleet.members(
-            self.name
-        ):  # a coordinator may just have recreated a member
+        if late := actors.fleet.members(self.name):  # a coordinator may just have recreated one
             actors.fleet.stop(list(late.values()))
         files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True

@@ -113,7 +113,7 @@ def start_members(
         following.publish(stored)
         pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
-        if not names and any(member.machine for member in config.members):
+        if not names and stored.machines:
             pool_setting.set_automatic(config.cluster_id, True)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)

@@ -179,8 +179,7 @@ def _start(
     preparing.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     launch.name_disks(name, arguments, folder)
     stored = preparing.create_or_read(folder, name, arguments)
-    used = {member.machine for member in stored.config.members}
-    machines = [one for one in machines if one.name in used or not one.is_new]
+    machines = [one for one in machines if one.name in stored.machines or not one.is_new]
     for add_on in PORTS:
         stored = add_on.to_start_with(stored, arguments)
     stored = following.to_start_with(stored, arguments)
@@ -254,10 +253,4 @@ def attach(
             f" this process is connected to the one at {attaching.ray_address()}; to only read and"
             " write, use `connect` instead"
         ) from error
-    return Cluster(
-        place.config,
-        place.addresses,
-        place.token,
-        node_memory=place.node_memory,
-        encrypt=place.encrypt,
-    )
+    return Cluster(place.config, place.addresses, place.token, "", place.node_memory, place.encrypt)

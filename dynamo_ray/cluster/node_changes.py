@@ -232,9 +232,7 @@ def replace(
     _name_disk(site)
     actors.fleet.end(name, old)
     actors.fleet.join(name, member, site.folder, View(removals={gone: member.node}))
-    actors.fleet.end(
-        name, old
-    )  # actors/homing.py may have restarted it while it was still in the ring
+    actors.fleet.end(name, old)  # actors/homing.py may have restarted it while it was in the ring
     _adjust_pool(name)
 
     def remaining() -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -69,7 +69,7 @@ class DirectoryCheck:
     place: NodeDir
     damages: list[Damage]
     notes: list[str] = field(default_factory=list)
-    doubted: int = 0  # the number of doubted partitions
+    doubted: int = 0  # the number of partitions that may be incomplete
     torn_bytes: int = 0
     records: int = 0
     strangers: list[str] = field(default_factory=list)
@@ -261,12 +261,10 @@ def _examine_registers(home: RealDisk, place: NodeDir) -> Recovery:
         return Recovery([], damages=[registers.LOST] if has_voted(home) else [])
     opening = registers.exact_options(home, _opening(home, place))
     try:
-        with registers.recovery_advice(folder):
+        with closing(folder), registers.recovery_advice(folder):
             found = examine(folder, opening, registers.validator_for(opening.partitions)).found
     except DirectoryRefusedError as error:
         return Recovery([], damages=[Damage(EXACT, 0, 0, str(error), NODE)])
-    finally:
-        folder.close()
     found.damages = [one._replace(path=f"{EXACT}/{one.path}") for one in found.damages]
     found.notes = [f"exact keys: {note}" for note in found.notes]
     return found
@@ -275,11 +273,8 @@ def _examine_registers(home: RealDisk, place: NodeDir) -> Recovery:
 @contextmanager
 def _opened(place: NodeDir) -> Iterator[RealDisk]:
     try:
-        disk = RealDisk(place.folder, create=False)
-        try:
+        with closing(RealDisk(place.folder, create=False)) as disk:
             yield disk
-        finally:
-            disk.close()
     except DirectoryRefusedError as error:
         raise DataDirectoryError(str(error)) from error
     except StorageError as error:
@@ -321,7 +316,5 @@ def _holds_node(folder: Path) -> bool:
         disk = RealDisk(folder, create=False)
     except StorageError:
         return False
-    try:
+    with closing(disk):
         return is_node_directory(disk)
-    finally:
-        disk.close()

@@ -142,12 +142,10 @@ class _SettingsRollout(upgrading.Rollout):
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         # Otherwise the next start could lower a limit that stored data already needs.
-
         folder = actors.rolling_restart.folder_of(observed)
-        arguments = folder, self._config
-        if not any(
-            [keep_config(*arguments), *actors.placement.do_on_each(keep_config, *arguments)]
-        ):
+        here = keep_config(folder, self._config)
+        elsewhere = actors.placement.do_on_each(keep_config, folder, self._config)
+        if not here and not any(elsewhere):
             raise DataDirectoryError(
                 f"the settings cannot be saved, because {folder / CONFIG_FILE} is on no Ray node;"
                 " run the command on the machine where the cluster was started"

@@ -21,11 +21,11 @@ from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import (
     Profile,
     list_profiles,
+    load_all,
     load_profile,
     load_stopped,
     remove_profile,
     save_profile,
-    started_rays,
 )
 from dynamo_ray.profiles.locks import is_held, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, known_clusters, nothing_runs
@@ -123,10 +123,7 @@ def has_exited(profile: Profile) -> bool:
 
 
 def _clusters_in_ray() -> list[str]:
-    if not is_connected():
-        return []
-
-    return actors.fleet.clusters()
+    return actors.fleet.clusters() if is_connected() else []
 
 
 def any_listening(addresses: Iterable[str]) -> bool:
@@ -159,33 +156,31 @@ def _accepts(address: str) -> bool:
 
 
 def is_alive(instance: dict[str, Any]) -> bool:
-    mark = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
-    for command in map(local_ray.command_of, instance.get("pids", ()) if mark else ()):
+    folder = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
+    for command in map(local_ray.command_of, instance.get("pids", ()) if folder else ()):
         program, *_ = command.split(b"\0" if b"\0" in command else None) or [b""]
-        if mark in command and program.endswith(b"/raylet"):
+        if folder in command and program.endswith(b"/raylet"):
             return True
     return False
 
 
 def clear_abandoned() -> None:
     """Remove the temporary directories of local Ray clusters whose owning process was killed."""
-    for instance in started_rays():
-        if not instance.get("started_here"):  # otherwise the next `start` or `stop` cleans up
-            _remove_abandoned(instance["temp_dir"])
+    for profile in load_all():
+        # With `started_here`, the next `start` or `stop` cleans up.
+        if profile.ray.get("temp_dir") and not profile.ray.get("started_here"):
+            _remove_abandoned(profile.ray["temp_dir"])
 
 
 def _remove_abandoned(temp_dir: str) -> None:
     socket_path = Path(temp_dir) / RAYLET
     if not socket_path.is_socket():
         return
-    with socket.socket(socket.AF_UNIX) as one:
+    with socket.socket(socket.AF_UNIX) as one, suppress(OSError):
         try:
             one.connect(str(socket_path))
         except ConnectionRefusedError:
-            with suppress(OSError):
-                shutil.rmtree(temp_dir)
-        except OSError:
-            pass
+            shutil.rmtree(temp_dir)
 
 
 def is_ray_mismatch(error: Exception) -> bool:

@@ -12,11 +12,7 @@ from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_encryption
-from dynamo_ray.cluster.start_arguments import (
-    OFF,
-    check_encrypt,
-    encryption_mode,
-)
+from dynamo_ray.cluster.start_arguments import OFF, check_encrypt, encryption_mode
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
@@ -101,15 +97,9 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
         expected.append(CANNOT_USE_TLS.format(connected))
         if encrypt == SECRET:
             expected.append("`secret` needs Python 3.13, so programs on older ones will be refused")
-    return Upgrade(
-        VERSION,
-        members,
-        waiting,
-        tuple(restart_blockers(observed.described, observed.moving)),
-        tuple(expected),
-        encrypt,
-        (TEMP_COORDINATOR,) if observed.substitute else (),
-    )
+    blockers = tuple(restart_blockers(observed.described, observed.moving))
+    ends = (TEMP_COORDINATOR,) if observed.substitute else ()
+    return Upgrade(VERSION, members, waiting, blockers, tuple(expected), encrypt, ends)
 
 
 def risks_of(observed: ObservedCluster, restarting: Collection[str]) -> tuple[str, ...]:
@@ -145,7 +135,6 @@ def check_installed(members: tuple[MemberState, ...]) -> None:
 
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
-
     for add_on in PORTS:
         add_on.check_encryption(observed.place.config.cluster_id, encrypt)
     if old := without_tls(observed.members):
@@ -209,17 +198,10 @@ class Rollout:
                 time.sleep(DETECT_S)
             observed, waiting = self._next()
             failed = failures(before, observed.described)
-            result = "" if failed is None else f", and {failed} requests failed"
-            if failed == 0:
-                result = ", and no request failed"
-            _log.info(
-                "%s runs %s, %s; it was down for %.1f s%s",
-                member.name,
-                self._target,
-                progress,
-                down_s,
-                result,
-            )
+            result = f"it was down for {down_s:.1f} s"
+            if failed is not None:
+                result += f", and {failed} requests failed" if failed else ", and no request failed"
+            _log.info("%s runs %s, %s; %s", member.name, self._target, progress, result)
         if observed.substitute:
             time.sleep(DETECT_S)
             actors.rolling_restart.stop_substitute(observed)
@@ -244,10 +226,8 @@ class Rollout:
         while True:
             observed, also = self._observe()
             waiting = _turns(observed.members, self._encrypt, also)
-            if any(one.state in INTERRUPTED for one in observed.members):
-                return observed, waiting
             reasons = list(restart_blockers(observed.described, observed.moving))
-            if not reasons:
+            if not reasons or any(one.state in INTERRUPTED for one in observed.members):
                 return observed, waiting
             if time.monotonic() > deadline:
                 if name := sole_blocker(observed.described, observed.moving, waiting):
@@ -310,11 +290,8 @@ class Rollout:
 
 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
-    folder, cluster_id = (
-        actors.rolling_restart.folder_of(observed),
-        observed.place.config.cluster_id,
-    )
-    arguments = folder, cluster_id, encrypt
+    folder = actors.rolling_restart.folder_of(observed)
+    arguments = folder, observed.place.config.cluster_id, encrypt
     if keep_encryption(*arguments) or any(actors.placement.do_on_each(keep_encryption, *arguments)):
         return
     _log.warning(

@@ -142,10 +142,6 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
     return {}
 
 
-def started_rays() -> list[dict[str, Any]]:
-    return [profile.ray for profile in load_all() if profile.ray.get("temp_dir")]
-
-
 def load_all(*names: str) -> Iterator[Profile]:
     for kind in (RUNNING, STOPPED):
         for name in names or names_in(kind):

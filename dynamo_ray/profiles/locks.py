@@ -133,14 +133,12 @@ def _read_holder(file: TextIO, name: str) -> StartStopLock:
 
 def _lock(file: TextIO, wait: bool) -> None:
     # Retry, because other processes lock the file briefly in order to read it.
-    for tries_left in range(TRIES, -1, -1):
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-            return
-        except BlockingIOError:
-            if not tries_left:
-                raise
-            time.sleep(RETRY_S)
+    mode = fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)
+    for _ in range(TRIES):
+        with suppress(BlockingIOError):
+            return fcntl.flock(file, mode)
+        time.sleep(RETRY_S)
+    fcntl.flock(file, mode)
 
 
 def _holder(path: Path, name: str = "?") -> StartStopLock | None:

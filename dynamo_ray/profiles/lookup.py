@@ -89,12 +89,10 @@ def missing(name: str, otherwise: str = "") -> str:
         return f"cluster {name!r} is stopped; restart it with `dynamo-ray start {name}`"
     if mount := mount_missing(name):
         return f"cluster {name!r} is stopped, and the disk with its data is not mounted at {mount}"
-    matches = similar(name, known_clusters())
-    if matches:
-        return f"{otherwise or f'no cluster {name!r} is known here'}; {matches}"
-    return otherwise or (
-        f"no cluster {name!r} is known here; start it, or connect by address and token"
-    )
+    unknown = f"no cluster {name!r} is known here"
+    if matches := similar(name, known_clusters()):
+        return f"{otherwise or unknown}; {matches}"
+    return otherwise or f"{unknown}; start it, or connect by address and token"
 
 
 def nothing_runs() -> str:

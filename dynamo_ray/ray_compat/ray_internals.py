@@ -75,22 +75,15 @@ def _falls_back(result: Any, warning: str = "") -> Callable[[Callable[P, T]], Ca
     return decorate
 
 
-def _needed_to(purpose: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+@contextmanager
+def _needed_to(purpose: str) -> Iterator[None]:
     """Decorate a function to raise BadRequestError if Ray's private API has changed."""
+    try:
+        yield
+    except CHANGED as error:
+        from dynamo_ray.errors import BadRequestError
 
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        @wraps(function)
-        def call(*args: P.args, **options: P.kwargs) -> T:
-            try:
-                return function(*args, **options)
-            except CHANGED as error:
-                from dynamo_ray.errors import BadRequestError
-
-                raise BadRequestError(_cannot(purpose)) from error
-
-        return call
-
-    return decorate
+        raise BadRequestError(_cannot(purpose)) from error
 
 
 # --- starting Ray -----------------------------------------------------------------------------

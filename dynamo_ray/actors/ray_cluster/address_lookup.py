@@ -69,13 +69,7 @@ def answer(cluster: str, ray_address: str) -> None:
 
 
 def as_values(place: ClusterInfo) -> dict[str, Any]:
-    return {
-        "charter": place.config.to_dict(),
-        "secrets": place.secrets,
-        "view": place.view.to_rows(),
-        "addresses": place.addresses,
-        "token": place.token,
-    }
+    return place.founding() | {"addresses": place.addresses, "token": place.token}
 
 
 def locate(cluster: str) -> ClusterInfo:

@@ -155,10 +155,8 @@ def keep_token_private(make: bool = False) -> None:
 @contextmanager
 def preserve_handlers() -> Iterator[None]:
     """Restore the SIGTERM and SIGHUP handlers after the block, in case Ray has replaced them."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = {signum: signal.getsignal(signum) for signum in (signal.SIGTERM, signal.SIGHUP)}
+    is_main = threading.current_thread() is threading.main_thread()
+    before = {one: signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGHUP) if is_main}
     try:
         yield
     finally:
@@ -319,10 +317,7 @@ def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
         is_server = CLIENT_SERVER in command and setting in _read_process(pid, "environ", "-E")
         if pid in known or inside.search(command) or is_server:
             found.add(pid)
-    grown = True
-    while grown:
-        children = {pid for pid, parent in parents.items() if parent in found}
-        grown = not children <= found
+    while children := {pid for pid, parent in parents.items() if parent in found} - found:
         found |= children
     return found
 

@@ -84,9 +84,8 @@ class Presence:
             ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
             if info.spread_dir:
                 with suppress(ClusterNotFoundError):
-                    ids = ray_internals.ray_nodes_of(
-                        fleet.find(info.config.name, NODE, member.name)
-                    )
+                    actor = fleet.find(info.config.name, NODE, member.name)
+                    ids = ray_internals.ray_nodes_of(actor)
             known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
         return known
 

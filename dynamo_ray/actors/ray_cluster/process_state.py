@@ -28,10 +28,7 @@ def is_connected() -> bool:
 
 def parents_ray() -> str:
     """Return the Ray address that this process's parent was connected to at the fork, or ""."""
-    if not _inherited_address():
-        return ""
-
-    return reachable(_Forked.address)
+    return reachable(_inherited_address())
 
 
 def check_process() -> None:
