@@ -19,7 +19,8 @@ from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
 from dynamo_ray.client.retries import retried
 from dynamo_ray.cluster.connecting import ConnectArguments, open_async
-from dynamo_ray.cluster.datasets import arguments_for_tasks, missing_column
+from dynamo_ray.cluster.dataset_writing import missing_column
+from dynamo_ray.cluster.datasets import arguments_for_tasks
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.first_seen.client import PreparedCall, digests_of, prepare_call

@@ -15,19 +15,11 @@ import pytest
 from dynamo_ray.client import bulk_write as pouring
 from dynamo_ray.client.bulk_write import Tally, WriteOptions
 from dynamo_ray.client.results import CONCURRENT
-from dynamo_ray.cluster import by_address
-from dynamo_ray.cluster import datasets as module
+from dynamo_ray.cluster import by_address, dataset_reading, dataset_writing
 from dynamo_ray.cluster.connecting import ConnectArguments
-from dynamo_ray.cluster.datasets import (
-    ReadSpec,
-    WriteSpec,
-    check_dataset,
-    read_dataset,
-    sum_counts,
-    tables,
-    write_dataset,
-    write_tables,
-)
+from dynamo_ray.cluster.dataset_reading import ReadSpec, tables
+from dynamo_ray.cluster.dataset_writing import WriteSpec, sum_counts, write_tables
+from dynamo_ray.cluster.datasets import check_dataset, read_dataset, write_dataset
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,
@@ -76,7 +68,7 @@ def test_read_with_prefix_returns_only_matching_keys(served: Threaded) -> None:
 def test_read_split_over_tasks_returns_each_live_key_once(
     served: Threaded, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(module, "TABLE_ROWS", 100)
+    monkeypatch.setattr(dataset_reading, "TABLE_ROWS", 100)
     read = ReadSpec(arguments(served), last_write_wins, None)
     shares = [rows_of(read, range(i, 256, 3)) for i in range(3)]
     assert all(shares) and len(list(tables(read, range(256)))) == 5
@@ -278,7 +270,7 @@ def test_dataset_with_plausible_columns_is_accepted(dataset: Any) -> None:
 
 
 def test_batch_error_counts_all_failures_but_keeps_only_some(monkeypatch: Any) -> None:
-    monkeypatch.setattr(module, "MAX_REFUSALS", 3)
+    monkeypatch.setattr(dataset_writing, "MAX_REFUSALS", 3)
     wrong = BadRequestError("wrong")
     parts = [Tally(500, refused=2, failures={i: wrong, i + 1: wrong}) for i in (0, 2)]
     with pytest.raises(BatchError, match=r"^4 of 1,004 keys failed; first error: wrong") as caught:

@@ -9,7 +9,8 @@ from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_conten
 from dynamo_ray.client.bulk_write import WriteOptions
 from dynamo_ray.cluster.by_address import client_at
 from dynamo_ray.cluster.connecting import ConnectArguments
-from dynamo_ray.cluster.datasets import ReadSpec, WriteSpec, tables, write_tables
+from dynamo_ray.cluster.dataset_reading import ReadSpec, tables
+from dynamo_ray.cluster.dataset_writing import WriteSpec, write_tables
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.crdt.encoding import decode
 from tests.crdt.samples import UNREADABLE, uncompacted_set

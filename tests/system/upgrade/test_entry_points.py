@@ -27,6 +27,7 @@ CALLED_BY_NAME = {
     "actors.members": "NodeActor CoordinatorActor",
     "actors.ports": "bind_error",
     "actors.tls_preflight": "answer",
+    "cluster.datasets": "Reading Writing tables write_tables",
     "cluster.deleting": "own_views check_free delete_nodes",
     "cluster.directory": "views_in are_kept remove keep_encryption keep_following keep_redis_port",
     "cluster.node_changes": "names_in",

@@ -1,0 +1,155 @@
+"""The Ray tasks of `read_dataset`, which turn a cluster's partitions into Arrow tables."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.client.results import shown_at
+from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, iterate, open_async
+from dynamo_ray.codecs import Codec, CodecLike, CodecName
+from dynamo_ray.codecs import codec as codec_named
+from dynamo_ray.codecs.add_ons import SHARED
+from dynamo_ray.errors import ConflictError, WrongTypeError
+from dynamo_ray.resolvers import Sibling, conflict_of, resolved_bytes
+from dynamo_ray.rows import catalog
+from dynamo_ray.rows.column_types import ColumnTypes
+from dynamo_ray.rows.row_codecs import row_converter
+
+if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
+    from dynamo_ray.rows.reading import TableBuilder
+
+AnyCodec = CodecName | type[Any] | Codec[Any] | CodecLike[Any]
+# With keys and values, these codecs pass bytes to a resolver, and let pyarrow choose the types.
+BASIC_CODECS = (None, "bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle")
+JSON_ROWS = (None, "json")
+TABLE_ROWS = 4096
+TABLE_BYTES = 8 << 20
+ERROR, LIST = "error", "list"
+
+
+@dataclass(frozen=True, slots=True)
+class ReadSpec:
+    arguments: ConnectArguments
+    siblings: str | Callable[..., Any]
+    codec: AnyCodec | None
+    prefix: bytes = b""
+    rows: TableBuilder | None = None  # for whole rows, instead of keys and values
+
+    @property
+    def decodes(self) -> bool:
+        return self.codec not in (None, "bytes")
+
+    @property
+    def schema(self) -> pa.Schema | None:
+        if self.codec is not None or self.rows:
+            return None
+        value = pa.list_(pa.binary()) if self.siblings == LIST else pa.binary()
+        return pa.schema([pa.field("key", pa.binary()), pa.field("value", value)])
+
+
+async def for_whole_rows(read: ReadSpec, key: tuple[str, ...], given: ColumnTypes) -> ReadSpec:
+    from dynamo_ray.rows.reading import TableBuilder, json_row
+
+    is_json = read.codec in JSON_ROWS
+    async with await open_async(read.arguments) as client:
+        recorded, prefixes = await catalog.recorded(client, read.prefix, key, is_json)
+    codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
+    rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec))
+    return replace(read, rows=rows, codec=codec)
+
+
+def tables(read: ReadSpec, partitions: Sequence[int]) -> Iterator[pa.Table]:
+    """Read these partitions of a cluster, and yield their keys and values as Arrow tables."""
+    return iterate(_tables(read, partitions))
+
+
+async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
+    async with admin_session(read.arguments) as (session, credentials):
+        async with open_reader(session, credentials) as reader:
+            keys: list[bytes] = []
+            values: list[Any] = []
+            size, has_shared = 0, False
+            for partition in partitions:
+                async for rows in reader.states(partition, read.prefix):
+                    now_ms = time.time_ns() // 1_000_000
+                    for key, state in zip(rows.keys, rows.states, strict=True):
+                        if not (siblings := shown_at(state, now_ms)):
+                            continue
+                        shared = sum(SHARED.matches(one.value) for one in siblings)
+                        for value in _values(read, key, siblings, shared):
+                            keys.append(key)
+                            values.append(value)
+                        size += len(key) + sum(len(one.value) for one in siblings)
+                        has_shared |= shared > 0
+                    if len(keys) >= TABLE_ROWS or size >= TABLE_BYTES:
+                        yield _table(read, keys, values, has_shared)
+                        keys, values, size, has_shared = [], [], 0, False
+            if keys:
+                yield _table(read, keys, values, has_shared)
+
+
+def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
+    """Return one value per dataset row of a key. `shared` counts its siblings that are CRDTs."""
+    if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
+        stored = [one.value for one in siblings]
+        return [stored] if read.siblings == LIST else stored
+    return [_value(read, key, siblings)]
+
+
+def _decoded(codec: AnyCodec, value: Any) -> Any:
+    if not (isinstance(value, bytes) and SHARED.matches(value)):
+        return codec_named(codec).decode(value)
+    try:
+        return SHARED.contents(value)
+    except WrongTypeError:
+        return value
+
+
+def _value(read: ReadSpec, key: bytes, siblings: Sequence[Sibling]) -> Any:
+    decode: Any = partial(_decoded, read.codec) if read.codec and read.decodes else bytes
+    try:
+        if read.siblings == LIST:
+            return [decode(one.value) for one in siblings]
+        if len(siblings) == 1:
+            return decode(siblings[0].value)
+        if callable(read.siblings) and (read.rows or read.codec not in BASIC_CODECS):
+            if len({one.value for one in siblings}) == 1:
+                return decode(siblings[0].value)
+            return read.siblings([one._replace(value=decode(one.value)) for one in siblings])
+        if callable(read.siblings):
+            merged: Any = read.siblings(siblings)
+            # Some codecs, such as JSON, can also decode text.
+            is_text = read.decodes and isinstance(merged, str)
+            return decode(merged if is_text else resolved_bytes(merged))
+        raise conflict_of(siblings, key)
+    except ConflictError as error:
+        raise ConflictError(error.siblings, key) from None
+    except Exception as error:
+        error.add_note(f"This happened at the key {key[:100]!r}.")
+        raise
+
+
+def _table(read: ReadSpec, keys: list[bytes], values: list[Any], has_shared: bool) -> pa.Table:
+    if read.rows:
+        return read.rows.table(keys, values)
+    if read.schema is not None:
+        return pa.table([pa.array(keys, pa.binary()), values], schema=read.schema)
+    if has_shared and read.decodes:
+        # No Arrow type fits sets, dicts and flags beside each other, or beside plain values.
+        from dynamo_ray.actors.object_column import object_column
+
+        return pa.table({"key": pa.array(keys, pa.binary()), "value": object_column(values)})
+    if read.codec in BASIC_CODECS:
+        with suppress(pa.ArrowException, OverflowError):
+            return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
+    from dynamo_ray.rows.arrays import inferred_array
+
+    return pa.table({"key": pa.array(keys, pa.binary()), "value": inferred_array(values)})
