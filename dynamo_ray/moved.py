@@ -132,7 +132,7 @@ _MOVES = {
 }
 # Renamed classes and functions, which a module also has under their old names once it has been
 # imported by an old path.
-_RENAMED = {"Charter": "ClusterConfig", "Door": "ListenerConfig"}
+_RENAMED = {"Call": "PreparedCall", "Charter": "ClusterConfig", "Door": "ListenerConfig"}
 
 
 def _path(package: str, name: str) -> str:
