@@ -79,6 +79,10 @@ class Session:
         self.muted_replies: float = 0
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
 
+    def wall_s(self) -> float:
+        """Return the Unix time for TIME. In a script, ScriptCommands supplies it instead."""
+        return runtime.wall_s()
+
     def mute(self, mode: bytes) -> None:
         """Apply CLIENT REPLY ON, OFF or SKIP. SKIP mutes its own reply and the next one."""
         if mode != b"SKIP" or self.muted_replies < math.inf:

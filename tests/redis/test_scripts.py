@@ -212,6 +212,11 @@ def test_script_memory_is_limited_even_without_the_kernels_limit():
         assert peak * (1 if sys.platform == "darwin" else 1024) < 300 * 2**20
 
 
+def test_time_in_a_script_follows_the_coordinators_clock(evaluate, monkeypatch):
+    monkeypatch.setattr(runner.runtime, "wall_s", lambda: 0.0)
+    assert int(evaluate("return redis.call('time')[1]")) < 86_400
+
+
 def test_metamethods_of_a_reply_do_not_run(evaluate):
     assert evaluate("return setmetatable({7}, {__index = function() while true do end end})") == [7]
 

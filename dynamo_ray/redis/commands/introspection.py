@@ -145,7 +145,7 @@ def role(session: Session, words: Words) -> Reply:
 
 
 def time(session: Session, words: Words) -> list[bytes]:
-    return [b"%d" % part for part in divmod(int(runtime.wall_s() * 1_000_000), 1_000_000)]
+    return [b"%d" % part for part in divmod(int(session.wall_s() * 1_000_000), 1_000_000)]
 
 
 def wait(session: Session, words: Words) -> int:
