@@ -6,7 +6,6 @@ While the client does not read its replies, no further command runs.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from typing import cast
 
@@ -17,6 +16,7 @@ from dynamo_ray.redis.pipeline import Pipeline
 from dynamo_ray.redis.plain_gets import keys_of_gets
 from dynamo_ray.redis.replies import Reply, encode, encode_pieces
 from dynamo_ray.redis.server import RedisServer
+from dynamo_ray.redis.store import report_bug
 
 WORDS_PER_TURN, TURN_S = 1024, 0.01  # of the event loop
 QUICK_INPUT_BYTES = 256  # so little input is run even in a turn that has taken too long
@@ -30,8 +30,6 @@ STUCK_S = 30.0
 # Closing a socket while input arrives resets the connection, which discards replies on their way.
 # So input is discarded until it pauses for QUIET_S, or for LINGER_S at most.
 QUIET_S, LINGER_S = 0.2, 5.0
-
-_log = logging.getLogger("dynamo_ray.redis")
 
 
 class RedisConnection(asyncio.Protocol):
@@ -138,8 +136,8 @@ class RedisConnection(asyncio.Protocol):
                 if count >= WORDS_PER_TURN or runtime.monotonic() > turn_ends:
                     pipeline.is_busy = True
                     asyncio.get_running_loop().call_soon(self._on_turn)
-        except Exception:
-            self.on_bug()
+        except Exception as error:
+            self.on_bug(error)
         if self._output:
             self._flush()
         if (
@@ -180,9 +178,9 @@ class RedisConnection(asyncio.Protocol):
         self._pipeline.is_busy = False
         self.advance()
 
-    def on_bug(self) -> None:
+    def on_bug(self, error: Exception) -> None:
         # A reply is missing, so the client would match all later ones with the wrong commands.
-        _log.exception("unexpected error in a Redis command; closing its connection")
+        report_bug(error, "in a Redis command; closing its connection")
         self.abort("internal_error")
 
     def _on_idle(self) -> None:

@@ -7,7 +7,6 @@ is answered.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from functools import partial
 from types import CoroutineType
@@ -23,7 +22,7 @@ from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.parser import Parser, ProtocolError
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
 from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.store import NO_TIME
+from dynamo_ray.redis.store import NO_TIME, report_bug
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
 # Its commands share a budget, so one with more words than that begins a window of its own.
@@ -34,8 +33,6 @@ FAIL_FAST_S = 0.25
 BYTES_PER_S = 8 * 1024 * 1024  # a large command or transaction gets more time
 INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
 
-_log = logging.getLogger("dynamo_ray.redis")
-
 
 class Output(Protocol):
     def send(self, reply: Reply) -> int:
@@ -44,8 +41,8 @@ class Output(Protocol):
     def advance(self) -> None:
         """Send the queued replies, and begin further commands."""
 
-    def on_bug(self) -> None:
-        """Handle the current exception, which has left a command without a reply."""
+    def on_bug(self, error: Exception) -> None:
+        """Handle an unexpected exception that has left a command without a reply."""
 
 
 class Pipeline:
@@ -148,8 +145,8 @@ class Pipeline:
             reply = task.result()
         except CommandError as error:
             reply = error
-        except Exception:
-            _log.exception("unexpected error in a Redis command")
+        except Exception as error:
+            report_bug(error)
             reply = CommandError(INTERNAL_ERROR)
         if type(reply) is Plan:
             self._begin_window(reply, 1)
@@ -164,8 +161,8 @@ class Pipeline:
             self._fails_until = runtime.monotonic() + FAIL_FAST_S
         try:
             size = sum(map(self._output.send, join_all(plans, replies)))
-        except Exception:
-            self._output.on_bug()
+        except Exception as error:
+            self._output.on_bug(error)
             return
         finally:
             self._session.budget.release()

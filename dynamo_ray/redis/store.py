@@ -43,6 +43,13 @@ PAGE_PAUSE_S = 0.1
 _log = logging.getLogger("dynamo_ray.redis")
 
 
+def report_bug(error: Exception, where: str = "in a Redis command") -> None:
+    """Log an unexpected error. A failed assertion of the core also stops the coordinator."""
+    _log.error("unexpected error %s", where, exc_info=error)
+    if isinstance(error, AssertionError):  # server/fail_stop.py has set the loop's handler
+        asyncio.get_running_loop().call_exception_handler({"exception": error})
+
+
 class Store:
     """Sends the scheduler's requests and runs its timers. All connections share it."""
 
@@ -169,10 +176,10 @@ class Store:
             job.end()
             try:
                 if type(first := job.replies[0]) is InternalError:
-                    _log.error("unexpected error in a Redis command", exc_info=first.bug)
+                    report_bug(first.bug)
                 job.to(job.replies)
-            except Exception:  # the other connections must still get their replies
-                _log.exception("unexpected error while answering a Redis command")
+            except Exception as error:  # the other connections must still get their replies
+                report_bug(error, "while answering a Redis command")
         wakes_at = scheduler.wakes_at()
         if wakes_at is not None and wakes_at < self._wakes_at:
             if self._timer is not None:

@@ -1,0 +1,47 @@
+"""Tests that the Redis server's error handling does not hide a failed assertion of the core."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dynamo_ray.process import runtime
+from dynamo_ray.server.fail_stop import enable_fail_stop
+from tests.redis.harness import serving
+from tests.server.test_fail_stop import break_invariant
+from tests.support.loopback import run
+
+
+def fail_outside_the_core(*_):
+    raise AssertionError
+
+
+@pytest.mark.parametrize("bug", [break_invariant, fail_outside_the_core])
+@pytest.mark.parametrize(
+    "place, command",
+    [
+        ("dispatch.Dispatcher.execute", b"PING"),
+        ("store.Store._page", b"DBSIZE"),
+        ("logic.jobs.run_steps", b"GET k"),
+        ("pipeline.join_all", b"GET k"),
+        ("pipeline.Pipeline._on_replies", b"GET k"),
+    ],
+)
+def test_failed_assertion_in_a_command_ends_the_process_only_if_it_is_the_cores(
+    tmp_path, monkeypatch, caplog, place, command, bug
+):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            client = await cluster.redis()
+            enable_fail_stop(asyncio.get_running_loop())
+            with monkeypatch.context() as patch:
+                patch.setattr(runtime, "end_process", exits.append)
+                patch.setattr(f"dynamo_ray.redis.{place}", bug)
+                client.writer.write(command + b"\n")
+                await asyncio.sleep(0.1)
+
+    exits = []
+    run(scenario())
+    assert "unexpected error" in caplog.text
+    assert bool(exits) == (bug is break_invariant)
