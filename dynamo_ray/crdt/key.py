@@ -346,9 +346,8 @@ class _Change:
     def _is_renewed(self, state: State, change: Dot) -> bool:
         if any(version.dot == change for version in state.versions):
             return False
-        return any(
-            decode(one.payload).has_seen(change) for one in self._confirmed_compactions(state)
-        )
+        compactions = self._confirmed_compactions(state)
+        return any(decode(one.payload).has_seen(change) for one in compactions)
 
     def _confirmed_compactions(self, state: State) -> list[Version]:
         small = {one.payload for one in state.versions if len(one.payload) <= policy.SMALL_BYTES}
@@ -368,9 +367,8 @@ class _Change:
         except TooLargeError:  # with the changes that others have made since the first read
             with suppress(DynamoError):
                 await self._withdraw_notices()
-            await self._replace(
-                first, _changed(compact(self._kind, state_of(first), decode), change)
-            )
+            alone = compact(self._kind, state_of(first), decode)
+            await self._replace(first, _changed(alone, change))
             return
         if has_waiters and dot is not None:
             with suppress(DynamoError):  # one of them will compact instead

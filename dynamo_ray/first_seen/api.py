@@ -68,7 +68,8 @@ class AsyncFirstSeen:
         """
         shared, _, _ = self._prepare(timeout_s)
         exact = self._raw._with_timeout(timeout_s)
-        await SeenSet(exact, shared.session, checked_text("name", name), TimeBudget(None)).forget()
+        seen = SeenSet(exact, shared.session, checked_text("name", name), TimeBudget(None))
+        await seen.stored.forget()
 
 
 class FirstSeen(BlockingMethods):

@@ -184,7 +184,7 @@ class SeenSet:
                 " setting limits.key_bytes"
             )
         self._session, self._budget = session, budget
-        self._stored = StoredSet(exact, name, self._budget)
+        self.stored = StoredSet(exact, name, self._budget)
         self._may_have_added = False
 
     async def first_seen(self, call: PreparedCall, usual_s: float) -> list[bool]:
@@ -204,13 +204,10 @@ class SeenSet:
         unanswered = dict(zip(distinct, flags, strict=True))
         return [bool(unanswered.pop(digest, False)) for digest in call.digests]
 
-    async def forget(self) -> None:
-        await self._stored.forget()
-
     async def _add_to_current_set(
         self, caller: bytes, digests: list[bytes], usual_s: float
     ) -> bytes:
-        stored, was_forgotten = self._stored, False
+        stored, was_forgotten = self.stored, False
         while True:
             id_ = await stored.open()
             try:
@@ -236,7 +233,7 @@ class SeenSet:
         flags = []
         for at in range(0, len(digests), step):
             some = b"".join(digests[at : at + step])
-            request = AddKeys(self._stored.log_of(id_), id_.version, caller, some)
+            request = AddKeys(self.stored.log_of(id_), id_.version, caller, some)
             with self._budget.step() as left_s:
                 flags.append(await self._add_keys(request, left_s, usual_s))
         return b"".join(flags)

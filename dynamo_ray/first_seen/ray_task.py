@@ -53,10 +53,8 @@ def current_run() -> TaskRun | None:
         # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
         task = f"{ray_internals.session_name(context)}/{context.get_task_id()}"
         attempt = ray_internals.task_attempt(context)
-        run, doubt = (
-            TaskRun(task.encode(), attempt, context.get_worker_id().encode()),
-            _doubt(context),
-        )
+        run = TaskRun(task.encode(), attempt, context.get_worker_id().encode())
+        doubt = _doubt(context)
     if doubt:
         warn(CANNOT_KNOW + doubt, stacklevel=5)
     return run

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request
 from dynamo_ray.core.client.ids import CLIENT_BYTES
@@ -20,14 +20,13 @@ from dynamo_ray.first_seen.logic.checksummed_log import (
     WriteChecksum,
 )
 from dynamo_ray.first_seen.logic.keys import CHECKSUM
-from dynamo_ray.first_seen.logic.log import Append, Read
+from dynamo_ray.first_seen.logic.log import Append, Read, Reply
 from dynamo_ray.first_seen.logic.messages import AddKeys
 from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
 
-T = TypeVar("T")
-Event = Callable[[T], Sequence[Effect]]
+Access = Read | ReadChecksum | Append | WriteChecksum
 SHARE = 0.8  # of a request's time-out, after which it is answered; the rest is for the reply
 EVICT_S = 5.0
 
@@ -85,58 +84,41 @@ class FirstSeenRequests(Service):
 
     def _perform(self, log: ChecksummedLog, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Read):
-                keys = [segment_key(log.prefix, effect.first + n) for n in range(effect.count)]
-                self._get(log, keys, lambda done: log.on_read(list(done.values)))
-            elif isinstance(effect, ReadChecksum):
-                keys = [log.prefix + CHECKSUM]
-                self._get(
-                    log, keys, lambda got: log.on_checksum_read(got.values[0], got.versions[0])
-                )
-            elif isinstance(effect, Append):
-                put = ExactWrite(
-                    segment_key(log.prefix, effect.number), effect.segment, Kind.PUT, 0
-                )
-                self._put(log, put, lambda new: log.on_appended(new is not None), log.on_failed)
-            elif isinstance(effect, WriteChecksum):
-                put = ExactWrite(log.prefix + CHECKSUM, effect.record, Kind.PUT, effect.version)
-                self._put(log, put, log.on_checksum_written, log.on_checksum_failed)
-            else:
+            if isinstance(effect, Reply):
                 effect.to(effect.message)
+            else:
+                request = self._request_for(log.prefix, effect)
+                expires = runtime.monotonic() + self._times.timeout_s
+                self._ask(request, expires, partial(self._on_reply, log, effect, request))
 
-    def _get(self, log: ChecksummedLog, keys: list[bytes], on_done: Event[ExactDone]) -> None:
-        self._send(read_request(keys), partial(self._on_reply, log, on_done, log.on_failed))
-
-    def _put(
-        self,
-        log: ChecksummedLog,
-        put: ExactWrite,
-        on_done: Event[int | None],
-        on_failed: Event[Refused],
-    ) -> None:
-        """Make a conditional put. `on_done` gets the new version, or None if it was refused."""
-        request = self._client.start([put], runtime.wall_ms())
-
-        def on_reply(reply: ExactDone | Refused) -> None:
-            self._client.finish(request.ids, reply, runtime.wall_ms())
-            self._on_reply(log, lambda done: on_done(_new_version(done)), on_failed, reply)
-
-        self._send(request, on_reply)
-
-    def _send(self, request: ClientExact, on_reply: Answer) -> None:
-        self._ask(request, runtime.monotonic() + self._times.timeout_s, on_reply)
+    def _request_for(self, log: bytes, effect: Access) -> ClientExact:
+        if isinstance(effect, Read):
+            return read_request([segment_key(log, effect.first + n) for n in range(effect.count)])
+        if isinstance(effect, ReadChecksum):
+            return read_request([log + CHECKSUM])
+        if isinstance(effect, Append):
+            put = ExactWrite(segment_key(log, effect.number), effect.segment, Kind.PUT, 0)
+        else:
+            put = ExactWrite(log + CHECKSUM, effect.record, Kind.PUT, effect.version)
+        return self._client.start([put], runtime.wall_ms())
 
     def _on_reply(
-        self,
-        log: ChecksummedLog,
-        on_done: Event[ExactDone],
-        on_failed: Event[Refused],
-        reply: ExactDone | Refused,
+        self, log: ChecksummedLog, effect: Access, request: ClientExact, reply: ExactDone | Refused
     ) -> None:
+        if isinstance(effect, Append | WriteChecksum):
+            self._client.finish(request.ids, reply, runtime.wall_ms())
         if isinstance(reply, ExactDone) and reply.failures:
             reply = Refused(reply.failures[0].code, reply.failures[0].text)
-        self._after_event(log, on_failed(reply) if isinstance(reply, Refused) else on_done(reply))
-
-
-def _new_version(reply: ExactDone) -> int | None:
-    return reply.versions[0] if reply.outcomes[0] == Outcome.DONE else None
+        if isinstance(reply, Refused):
+            is_checksum = isinstance(effect, WriteChecksum)
+            replies = log.on_checksum_failed(reply) if is_checksum else log.on_failed(reply)
+        elif isinstance(effect, Read):
+            replies = log.on_read(list(reply.values))
+        elif isinstance(effect, ReadChecksum):
+            replies = log.on_checksum_read(reply.values[0], reply.versions[0])
+        elif isinstance(effect, Append):
+            replies = log.on_appended(reply.outcomes[0] == Outcome.DONE)
+        else:
+            is_stored = reply.outcomes[0] == Outcome.DONE
+            replies = log.on_checksum_written(reply.versions[0] if is_stored else None)
+        self._after_event(log, replies)

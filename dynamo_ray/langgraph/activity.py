@@ -43,15 +43,12 @@ class Activity:
         self._callers: set[object] = set()  # asynchronous ones that have not got their result yet
         self._turns: set[asyncio.Task[None]] = set()  # those that are ending
         self._ended_at = float("-inf")
-        self._checkpoint = ""  # the id of the one that a graph has handed over last
+        self.checkpoint = ""  # the id of the one that a graph has handed over last
 
     @classmethod
     def of(cls, thread: Thread) -> Activity:
         # A forked child must not wait for its parent's writes.
         return _activities.setdefault((os.getpid(), thread.keys.head), cls())
-
-    def note_checkpoint(self, checkpoint_id: str) -> None:
-        self._checkpoint = checkpoint_id
 
     def write(self, thread: Thread, work: Work[T]) -> T:
         self._writes.add(work)
@@ -101,7 +98,7 @@ class Activity:
     ) -> None:
         now, burst_ends = id_for_now(), runtime.monotonic() + BURST_S
         while True:
-            before, ended_at = self._checkpoint, self._ended_at
+            before, ended_at = self.checkpoint, self._ended_at
             await sleep(max(self._gap_left_s(), 0))
             writes, began = pending(), runtime.monotonic()
             if not writes and self._ended_at == ended_at:
@@ -113,9 +110,9 @@ class Activity:
                     self._callers -= writes
                     return
                 await sleep(max(POLL_S, waited_s / 4))
-            if self._checkpoint > now:  # the run is alive, and its earlier checkpoints are stored
+            if self.checkpoint > now:  # the run is alive, and its earlier checkpoints are stored
                 return
-            if self._checkpoint != before:
+            if self.checkpoint != before:
                 burst_ends = runtime.monotonic() + BURST_S
             elif began >= burst_ends:
                 return

@@ -31,6 +31,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from dynamo_ray.langgraph.threads.paging import batches
 from dynamo_ray.process import runtime
 
 T = TypeVar("T")
@@ -159,7 +160,7 @@ class ExactConnection(ABC):
                 if failed:
                     raise min(failed.values(), key=lambda failure: failure.retryable) from None
 
-        for batch in _batches(keys, size):
+        for batch in batches(keys, size, CALL_BYTES, CALL_KEYS):
             left[:] = batch
             await self._retry(send_the_rest)
         return results
@@ -325,15 +326,3 @@ def connection_to(client: Client | AsyncClient) -> ExactConnection:
         f"client must be a Client or an AsyncClient, not {type(client).__name__};"
         " pass the result of dynamo_ray.connect or of await dynamo_ray.connect_async"
     )
-
-
-def _batches(keys: Iterable[bytes], size: Callable[[bytes], int]) -> list[list[bytes]]:
-    batches: list[list[bytes]] = []
-    total = 0
-    for key in keys:
-        if not batches or len(batches[-1]) == CALL_KEYS or total >= CALL_BYTES:
-            batches.append([])
-            total = 0
-        batches[-1].append(key)
-        total += size(key)
-    return batches

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import math
+import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -210,7 +211,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             if invocation is not None:
                 invocation.run.observe(state, entry.namespace, entry)
 
-        return Listing(self.serde, self._threads, query, limit, on_read)
+        most = sys.maxsize if limit is None else limit
+        return Listing(self.serde, self._threads, query, most, on_read)
 
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
@@ -292,7 +294,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         if not run.has_made(namespace, draft.id, parent, is_from_graph=invocation is not None):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:
-            run.activity.note_checkpoint(draft.id)
+            run.activity.checkpoint = draft.id
 
         async def store() -> RunnableConfig:
             run.offer_for_reuse(await run.add_checkpoint(draft, is_direct(config)), versions, small)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, field
 
 from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
 from dynamo_ray.wire.tls.encryption import TLS_BYTE
@@ -26,32 +27,21 @@ class ProtocolError(Exception):
     """Raised for input after which the start of the next command cannot be found."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Parser:
     """An incremental parser of RESP arrays and inline commands."""
 
-    __slots__ = (
-        "_at",
-        "_data",
-        "_left",
-        "_max_bytes",
-        "_more",
-        "_skip",
-        "_wanted",
-        "_words",
-        "command_bytes",
-    )
-
-    def __init__(self, max_command_bytes: int) -> None:
-        self._max_bytes = max_command_bytes
-        self._data, self._at = b"", 0
-        # Later input is appended to `_data` only once that gives `_wanted` unparsed bytes.
-        self._more, self._wanted = bytearray(), 0
-        # The incomplete command: its words, and the number of missing words.
-        self._words: list[bytes] = []
-        self._left = 0
-        self.command_bytes = 0
-        """The size in bytes of the command being parsed, or else of the last one."""
-        self._skip = 0  # the remaining bytes of a word of a command that is too large
+    _max_bytes: int  # of one command
+    _data: bytes = b""
+    _at: int = 0
+    # Later input is appended to `_data` only once that gives `_wanted` unparsed bytes.
+    _more: bytearray = field(default_factory=bytearray)
+    _wanted: int = 0
+    _words: list[bytes] = field(default_factory=list)  # of the incomplete command
+    _left: int = 0  # the number of its missing words
+    command_bytes: int = 0
+    """The size in bytes of the command being parsed, or else of the last one."""
+    _skip: int = 0  # the remaining bytes of a word of a command that is too large
 
     @property
     def unparsed_bytes(self) -> int:

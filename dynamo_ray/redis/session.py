@@ -14,7 +14,7 @@ from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import Reply, Status
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # the processes that run scripts load the commands, but not the server
     from dynamo_ray.redis.server import RedisServer
 
 QUEUED = Status(b"QUEUED")

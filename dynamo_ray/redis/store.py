@@ -136,11 +136,7 @@ class Store:
     async def _page(self, request: ClientRange) -> RangeDone:
         retry_until = runtime.monotonic() + self.timeout_s
         while True:
-            # The first listing after an idle period can take seconds.
-            expires = runtime.monotonic() + self._times.timeout_max_s
-            reply: RangeDone | Refused = await self._called_back(
-                partial(self._ask, request, expires)
-            )
+            reply = await self._ask_for_page(request)
             if isinstance(reply, RangeDone):
                 if not reply.incomplete:
                     return reply
@@ -152,9 +148,11 @@ class Store:
                 raise CommandError(error)
             await asyncio.sleep(PAGE_PAUSE_S)
 
-    def _called_back(self, begin: Callable[[Callable[[Any], Any]], None]) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = self._loop.create_future()
-        begin(lambda result: None if future.done() else future.set_result(result))
+    def _ask_for_page(self, request: ClientRange) -> asyncio.Future[RangeDone | Refused]:
+        future = self._loop.create_future()
+        # The first listing after an idle period can take seconds.
+        expires = runtime.monotonic() + self._times.timeout_max_s
+        self._ask(request, expires, lambda got: None if future.done() else future.set_result(got))
         return future
 
     def _schedule(self) -> None:

@@ -279,7 +279,7 @@ def test_slow_forget_seen_does_not_delete_a_set_that_was_recreated_meanwhile(tmp
         await exact.first_seen(["a"])
         slow = (client := await cluster.connect()).exact
         slow.delete = delete_and_begin_again
-        await first_seen.SeenSet(slow, client.session, b"default", TimeBudget(None)).forget()
+        await first_seen.SeenSet(slow, client.session, b"default", TimeBudget(None)).stored.forget()
         await cluster.kill_coordinator(serving(cluster)[0])
         assert await exact.first_seen(["a", "b"]) == [True, False]
 

@@ -103,8 +103,8 @@ def patience_s(state: State, wall_ms: int, chance: float) -> float:
 
     `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
     """
-    folder = first_notice(state)
-    ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == folder]
+    notice = first_notice(state)
+    ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == notice]
     left_s = min(NOTICE_S, max(0.0, NOTICE_S - ages_s[0])) if ages_s else 0.0
     has_rivals = len(state.versions) >= COMPACTION_SIBLINGS and needs_notice(state)
     return left_s + (chance * STAGGER_S if has_rivals else 0.0)

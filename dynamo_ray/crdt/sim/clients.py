@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from dynamo_ray.client.arguments import Key, Row
 from dynamo_ray.client.async_client import AsyncClient
@@ -25,10 +26,8 @@ from dynamo_ray.errors import DynamoError, OperationTimeoutError, WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.workloads.clients import Worker
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 FIRST_NUMBER = 1_000_000  # above those of the other writes of ordinary keys
 TASKS = 2  # concurrent calls in each process
@@ -39,6 +38,7 @@ BACK_OFF_S = 0.3
 FINAL_TRIES = 5
 PROBE_S = 30.0
 Action = Callable[[AsyncClient], Awaitable[Any]]
+Draw = Callable[[Worker, SharedCall], Action]
 
 
 class RecordingClient(AsyncClient):
@@ -153,7 +153,7 @@ class SharedWorkload:
             for draw in (self._reading, self._adding, self._removing, self._reading):
                 for tries in range(1, FINAL_TRIES + 1):  # a slow disk can exceed a short time-out
                     call = SharedCall(worker.name, key, self._kinds[key], is_final=True)
-                    if not (error := await self._make(worker, client, call, draw(worker, call))):
+                    if not (error := await self._make(worker, client, call, draw)):
                         break
                     if tries == FINAL_TRIES:
                         self._failures.append(f"{call} failed after all faults had ended: {error}")
@@ -191,24 +191,16 @@ class SharedWorkload:
             is_burst = plan.burst_share and rng.random() < plan.burst_share
             at_once = rng.randint(*BURST_CALLS) if is_burst else 1
             draws = rng.choices((self._reading, self._adding, self._removing), (3, 4, 3), k=at_once)
-            made = [self._draw(worker, client, key, one) for one in draws]
+            new_call = partial(SharedCall, worker.name, key, self._kinds[key])
+            made = [self._make(worker, client, new_call(), one) for one in draws]
             if any(await asyncio.gather(*made)) if is_burst else await made[0]:
                 await asyncio.sleep(BACK_OFF_S)  # or one outage would use up all calls
 
-    async def _draw(
-        self,
-        worker: Worker,
-        client: AsyncClient,
-        key: bytes,
-        draw: Callable[[Worker, SharedCall], Action],
-    ) -> DynamoError | None:
-        call = SharedCall(worker.name, key, self._kinds[key])
-        return await self._make(worker, client, call, draw(worker, call))
-
     async def _make(
-        self, worker: Worker, client: AsyncClient, call: SharedCall, action: Action
+        self, worker: Worker, client: AsyncClient, call: SharedCall, draw: Draw
     ) -> DynamoError | None:
         """Make a call and record its outcome. Return its error, if any."""
+        action = draw(worker, call)
         self.calls.append(call)
         call.number, call.invoked, failure = len(self.calls), worker.now_us, None
         try:

@@ -174,11 +174,8 @@ class SharedCounts(NamedTuple):
     def __str__(self) -> str:
         if not self.changes:
             return ""
-        twice = (
-            self.reservations_minted_twice
-            + self.changes_minted_twice
-            + self.compactions_minted_twice
-        )
+        twice = self.reservations_minted_twice + self.changes_minted_twice
+        twice += self.compactions_minted_twice
         return (
             f", {self.acknowledged} of {self.changes} changes of shared values acknowledged"
             f" ({twice} of their puts minted twice)"

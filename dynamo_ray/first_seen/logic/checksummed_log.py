@@ -97,11 +97,9 @@ class ChecksummedLog:
             return effects if self._has_requests else [*effects, *self._start()]
         if self._probe is not None:
             return effects
-        if not (
-            self._record_version or self._is_probed or self._log.is_behind or self._log.is_idle
-        ):
-            # Without a checksum record, only later segments can show that the log does not end at a
-            # gap.
+        is_checked = self._record_version or self._is_probed
+        if not (is_checked or self._log.is_behind or self._log.is_idle):
+            # Without a checksum, only later segments can show that the log does not end at a gap.
             self._probe = Read(self._log.length, MAX_PAGE)
             return [*effects, self._probe]
         for effect in self._log.advance(now):
@@ -109,9 +107,8 @@ class ChecksummedLog:
         if self._held and self._writing is None:
             assert self._log.length > self._record.length  # the record only ever grows
             self._writing = ChecksumRecord(self._log.length, self._checksum, self._id_version)
-            effects.append(
-                WriteChecksum(encode_record(self.prefix, self._writing), self._record_version)
-            )
+            encoded = encode_record(self.prefix, self._writing)
+            effects.append(WriteChecksum(encoded, self._record_version))
         return effects
 
     def on_read(self, page: list[bytes | None]) -> list[Reply[Respond]]:
@@ -148,8 +145,7 @@ class ChecksummedLog:
         self._adopt(record, version)
         if record.length <= self._log.length:
             return self._release()
-        # Another coordinator is ahead, and its checksum record can be checked only against its
-        # segments.
+        # Another coordinator is ahead, and its checksum can be checked only against its segments.
         self._least_length = record.length
         self._log.catch_up()
         held, self._held = self._held, deque()
@@ -210,8 +206,7 @@ class ChecksummedLog:
         return ready
 
     def _refuse_held(self, refusal: Refused) -> list[Reply[Respond]]:
-        # These requests are stored, but NO_MEMORY would tell their callers that nothing was
-        # applied.
+        # These requests are stored, but NO_MEMORY would tell callers that nothing was applied.
         if refusal.code == Code.NO_MEMORY:
             refusal = Refused(Code.UNKNOWN, refusal.text)
         held, self._held = self._held, deque()

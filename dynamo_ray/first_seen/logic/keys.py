@@ -16,9 +16,8 @@ PREFIX = b"dynamo-ray:first-seen:"
 ID_PREFIX, LOG_PREFIX = PREFIX + b"id:", PREFIX + b"log:"
 CHECKSUM, VOID = b"999999999998", b"999999999999"  # numbers that no segment reaches
 ID_BYTES = 8
-CHECKSUMMED = (
-    b"s"  # ends the id of a log whose checksum record was stored first; earlier releases made none
-)
+# Ends the id of a log whose checksum record was stored first. Earlier releases made none.
+CHECKSUMMED = b"s"
 
 
 def new_id(random: bytes) -> bytes:

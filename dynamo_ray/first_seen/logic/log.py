@@ -70,7 +70,7 @@ class Waiter(NamedTuple, Generic[To]):
 
 class _Round(NamedTuple, Generic[To]):
     waiters: list[Waiter[To]]
-    flags: list[bytes]
+    replies: list[Reply[To]]
     granted: list[Entry]
 
 
@@ -129,7 +129,7 @@ class SeenLog(Generic[To]):
             return [*effects, Read(self.length, self._page)]
         round_ = self._next_round()
         if not round_.granted:
-            return [*effects, *_answers(round_)]
+            return [*effects, *round_.replies]
         if self.index.size >= MAX_INDEX_BYTES:
             return [*effects, *(Reply(one.to, TOO_LARGE) for one in round_.waiters)]
         self._round = round_
@@ -160,7 +160,7 @@ class SeenLog(Generic[To]):
         round_, self._round = self._round, None
         if is_stored:
             self._add(segments.encode(round_.granted))
-            return _answers(round_)
+            return round_.replies
         self.is_behind = True
         self._waiting.extendleft(reversed(round_.waiters))
         return []
@@ -189,7 +189,7 @@ class SeenLog(Generic[To]):
             waiter = self._waiting.popleft()
             flags, granted = self._decide(waiter.entry, pending)
             round_.waiters.append(waiter)
-            round_.flags.append(flags)
+            round_.replies.append(Reply(waiter.to, KeysAdded(flags)))
             if granted:
                 round_.granted.append(Entry(waiter.entry.caller, b"".join(granted)))
                 pending.update(dict.fromkeys(granted, waiter.entry.caller))
@@ -206,8 +206,3 @@ class SeenLog(Generic[To]):
                 granted.append(digest)
             flags.append(is_granted or holder == caller)
         return bytes(flags), granted
-
-
-def _answers(round_: _Round[To]) -> list[Reply[To]]:
-    pairs = zip(round_.waiters, round_.flags, strict=True)
-    return [Reply(waiter.to, KeysAdded(flags)) for waiter, flags in pairs]

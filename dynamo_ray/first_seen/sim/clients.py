@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.first_seen.client import PreparedCall, digests_of
@@ -20,13 +19,11 @@ from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
 from dynamo_ray.first_seen.logic.messages import DAMAGED
 from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan, draw_plan
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.clients import Worker
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
-    from dynamo_ray.sim.workloads.exact import ExactHistory
+from dynamo_ray.sim.workloads.exact import ExactHistory
 
 KEPT, FORGOTTEN = b"kept", b"forgotten"
 PLAIN, NAMED, TASK = "plain", "with a call_id", "in a task"

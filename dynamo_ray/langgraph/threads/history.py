@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
@@ -67,22 +67,17 @@ async def load_tuples(
     ]
 
 
+@dataclass
 class Listing:
     """The checkpoints that match a query, thread by thread, in batches."""
 
-    def __init__(
-        self,
-        serde: SerializerProtocol,
-        threads: Threads,
-        query: Query,
-        limit: int | None,
-        on_read: OnRead,
-    ) -> None:
-        self._serde, self._threads, self._query = serde, threads, query
-        self._on_read = on_read
-        self._left = sys.maxsize if limit is None else limit
-        self._listings: deque[ThreadListing] = deque()
-        self._last: Thread | None = None
+    _serde: SerializerProtocol
+    _threads: Threads
+    _query: Query
+    _left: int  # of the limit
+    _on_read: OnRead
+    _listings: deque[ThreadListing] = field(default_factory=deque)
+    _last: Thread | None = None
 
     async def next_batch(self) -> list[CheckpointTuple]:
         """Return the next batch of checkpoints, or an empty list at the end."""

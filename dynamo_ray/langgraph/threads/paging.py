@@ -7,8 +7,8 @@ commit adopts. The limits below are therefore part of the stored format.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, TypeVar
 
 from dynamo_ray.langgraph.layout import ThreadKeys
 from dynamo_ray.langgraph.threads.records import (
@@ -26,6 +26,7 @@ from dynamo_ray.langgraph.threads.records import (
     with_bodies,
 )
 
+T = TypeVar("T")
 INLINE_BYTES = 8 * 1024  # a longer body is a large value
 FLUSH_BYTES = 16 * 1024  # older entries leave the head when they exceed this together
 RETAINED_BYTES = 32 * 1024  # the latest checkpoint and its writes stay if they fit in this
@@ -81,7 +82,7 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
         by_namespace.setdefault(entry.namespace, []).append(entry)
     pages, root, nested = {}, head.root_pages, head.nested_pages
     for namespace, entries in by_namespace.items():
-        for page in _cut(entries):
+        for page in batches(entries, size_of, PAGE_BYTES):
             ids = [entry.id for entry in page]
             own = Paged(1, max(ids), page[-1].number)
             if namespace == ROOT:
@@ -118,14 +119,16 @@ def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
     return latest if size_of(latest) <= RETAINED_BYTES else ()
 
 
-def _cut(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
-    page: list[Entry] = []
-    size = 0
-    for entry in entries:
-        page.append(entry)
-        size += size_of(entry)
-        if size >= PAGE_BYTES:
-            yield page
-            page, size = [], 0
-    if page:
-        yield page
+def batches(
+    items: Iterable[T], size: Callable[[T], int], full_bytes: int, max_count: int | None = None
+) -> list[list[T]]:
+    """Split `items` into lists, each of which ends once it has `full_bytes` or `max_count`."""
+    found: list[list[T]] = []
+    total = 0
+    for item in items:
+        if not found or len(found[-1]) == max_count or total >= full_bytes:
+            found.append([])
+            total = 0
+        found[-1].append(item)
+        total += size(item)
+    return found

@@ -34,11 +34,7 @@ class Snapshot:
     """The entries of one namespace of a thread, or of all if `namespace` is None."""
 
     def __init__(
-        self,
-        connection: ExactConnection,
-        keys: ThreadKeys,
-        head: Head,
-        namespace: str | None = None,
+        self, connection: ExactConnection, keys: ThreadKeys, head: Head, namespace: str | None
     ) -> None:
         self.head = head
         self._connection, self._keys = connection, keys

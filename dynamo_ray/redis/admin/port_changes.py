@@ -181,9 +181,7 @@ def _applied(cluster: str, port: int | None) -> RedisStatus:
         )
         late = [name for name, one in described.items() if not _has_tried(one, port)]
         status = redis_status([{**one, "name": name} for name, one in described.items()])
-        if not late and not status.problems:
-            return status
-        if time.monotonic() > deadline:
+        if not (late or status.problems) or time.monotonic() > deadline:
             break
         if not late:  # a coordinator may have opened the port just after it was asked
             deadline = min(deadline, time.monotonic() + 5 * POLL_S)

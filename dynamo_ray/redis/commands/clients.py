@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from dynamo_ray.redis.commands.arguments import SYNTAX, integer, unknown_subcommand, wrong_arity
 from dynamo_ray.redis.commands.introspection import REDIS_VERSION
@@ -11,9 +10,7 @@ from dynamo_ray.redis.commands.refusals import ONE_DATABASE, unsupported
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import OK, Reply, Status, Text, text_of
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.session import Session
 
 PONG = Status(b"PONG")
 WRONG_PASSWORD = (

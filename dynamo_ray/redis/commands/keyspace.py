@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import SYNTAX, integer
 from dynamo_ray.redis.commands.patterns import Pattern
@@ -14,9 +12,7 @@ from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import OK, Reply
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.session import Session
 
 DEFAULT_COUNT = 10
 KEYS_PER_CHECK = 20  # matching one key can take some milliseconds

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo_ray.redis.commands.arguments import SYNTAX, integer
 from dynamo_ray.redis.commands.plans import Plan, for_keys
 from dynamo_ray.redis.commands.strings import get
@@ -11,9 +9,7 @@ from dynamo_ray.redis.logic.budget import OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import Reply
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.session import Session
 
 MAX_BYTES = 16 * 1024  # the table takes one bit for each pair of bytes
 TOO_LONG = f"ERR LCS compares values of up to {MAX_BYTES} bytes here; compare them in the client"

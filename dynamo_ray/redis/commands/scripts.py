@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from dynamo_ray.add_ons import SCRIPTS_PREFIX, SHA1_DIGITS
 from dynamo_ray.process import runtime
@@ -19,9 +18,7 @@ from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.lua import runner
 from dynamo_ray.redis.lua.runner import Script
 from dynamo_ray.redis.replies import OK, Reply
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.session import Session
 
 
 def eval_(may_write: bool, session: Session, words: Words) -> Plan:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from dynamo_ray.core.messages.exact import IF_PRESENT, Kind
 from dynamo_ray.redis.commands.arguments import SYNTAX, integer, name_of, wrong_arity
@@ -12,9 +11,7 @@ from dynamo_ray.redis.commands.plans import Join, Plan, for_keys
 from dynamo_ray.redis.logic.cell import KEEP, Cell, CommandError, Refusal, Write, size_problem
 from dynamo_ray.redis.logic.jobs import Step, StepFunction, Words
 from dynamo_ray.redis.replies import OK, Reply, Status
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.session import Session
 
 MAX_KEYS = 100_000  # planning more would block the coordinator for too long
 # A command takes at most one option of each group. The value says whether it has an argument.

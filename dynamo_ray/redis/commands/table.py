@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo_ray.redis.commands import (
     bits,
@@ -24,17 +24,10 @@ from dynamo_ray.redis.commands.plans import Join
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import StepFunction, Words
 from dynamo_ray.redis.replies import Reply, Status
+from dynamo_ray.redis.session import Session
 
-if TYPE_CHECKING:  # the processes that run scripts load the commands, but not the server
-    from dynamo_ray.redis.session import Session
-
-NO_KEYS, ONE_KEY, TWO_KEYS, ALL_KEYS, PAIRS = (
-    (0, 0, 0),
-    (1, 1, 1),
-    (1, 2, 1),
-    (1, -1, 1),
-    (1, -1, 2),
-)
+NO_KEYS, ONE_KEY, TWO_KEYS = (0, 0, 0), (1, 1, 1), (1, 2, 1)
+ALL_KEYS, PAIRS = (1, -1, 1), (1, -1, 2)
 READS, WRITES = False, True
 
 

@@ -54,13 +54,10 @@ async def watch(session: Session, words: Words) -> Reply:
         raise CommandError(f"ERR {ONE_KEY}")
     if before.revision is None:
         session.watch = before
-        (revision,) = await session.server.store.results([Step(key, _revision, (), False)])
+        step = Step(key, lambda cell, _: cell.revision, (), False)
+        (revision,) = await session.server.store.results([step])
         session.watch = Watch(key, revision)
     return OK
-
-
-def _revision(cell: Cell, words: Words) -> int | None:
-    return cell.revision
 
 
 def exec_(session: Session, words: Words) -> Plan:

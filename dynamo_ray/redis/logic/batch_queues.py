@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from dynamo_ray.core.client.exact import BatchPolicy
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.settings import MIB
@@ -14,22 +16,13 @@ WRITE_BATCHES = READ_BATCHES._replace(min_gathered=8, gather_share=0.5, max_gath
 NO_WRITE = Write(Kind.GET)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Row:
     """One key's operation in a batched request, and the Redis commands that await its result."""
 
-    __slots__ = ("holds_key", "is_shortcut", "jobs", "key", "write")
-
-    def __init__(
-        self,
-        key: bytes,
-        jobs: list[Job],
-        holds_key: bool = False,
-        write: Write = NO_WRITE,
-        is_shortcut: bool = False,
-    ) -> None:
-        self.key = key
-        self.jobs = jobs
-        self.holds_key = holds_key
-        """True if later commands that write the key must wait for this operation."""
-        self.write = write
-        self.is_shortcut = is_shortcut
+    key: bytes
+    jobs: list[Job]
+    holds_key: bool = False
+    """True if later commands that write the key must wait for this operation."""
+    write: Write = NO_WRITE
+    is_shortcut: bool = False

@@ -7,6 +7,7 @@ transaction's replies. A single step is not interrupted, so its work must be lin
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.core.settings import MIB
@@ -98,31 +99,24 @@ class Budgets:
             work()
 
 
+@dataclass(slots=True, eq=False)
 class Budget:
     """The CPU time and memory used by one command, transaction or batch of pipelined commands.
 
     Time counts inside `with budget:`. Once a limit is passed, every later check fails too.
     """
 
-    __slots__ = (
-        "_all",
-        "_cpu_s",
-        "_depth",
-        "_excess",
-        "_max_s",
-        "_round_trips_s",
-        "_since",
-        "_turn",
-        "_turn_s",
-        "held_bytes",
-        "script_s",
-    )
-
-    def __init__(self, budgets: Budgets) -> None:
-        self.held_bytes = self._depth = self._turn = 0
-        self.script_s = self._cpu_s = self._since = self._round_trips_s = self._turn_s = 0.0
-        self._all, self._max_s = budgets, MAX_CPU_S
-        self._excess: tuple[str, str] | None = None
+    _all: Budgets
+    held_bytes: int = 0
+    script_s: float = 0.0
+    _cpu_s: float = 0.0
+    _commands_s: float = 0.0  # this and the next are allowed on top of MAX_CPU_S
+    _round_trips_s: float = 0.0
+    _depth: int = 0  # of nested `with` blocks
+    _since: float = 0.0  # the clock when the outermost one began
+    _turn: int = 0
+    _turn_s: float = 0.0  # the time used in that turn
+    _excess: tuple[str, str] | None = None
 
     def __enter__(self) -> None:
         if not self._depth:
@@ -148,7 +142,8 @@ class Budget:
         """Raise OverBudget if the command has exceeded its CPU or memory limit."""
         now = self._all.clock() if self._depth else self._since
         running_s = now - self._since
-        if self._excess or self._cpu_s + running_s > self._max_s + self._round_trips_s:
+        max_s = MAX_CPU_S + self._commands_s + self._round_trips_s
+        if self._excess or self._cpu_s + running_s > max_s:
             cause = f"the command or transaction needs more than {MAX_CPU_S:g} s of CPU time"
             raise self._exceed("ERR", cause)
         if running_s > QUICK_S:
@@ -203,7 +198,7 @@ class Budget:
 
     def extend(self, commands: int) -> None:
         """Raise a transaction's CPU limit in proportion to its number of commands."""
-        self._max_s += commands * COMMAND_S
+        self._commands_s += commands * COMMAND_S
 
     def release(self) -> None:
         self.add_bytes(-self.held_bytes)

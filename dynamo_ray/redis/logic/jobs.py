@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from dynamo_ray.redis.logic.budget import QUICK_BYTES, QUICK_WORDS, Budget, Cost, OverBudget
@@ -55,36 +56,23 @@ def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
     return replies
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Job:
     """One connection's commands on one key, which take effect atomically."""
 
-    __slots__ = (
-        "_budget",
-        "_cost",
-        "_value_bytes",
-        "deadline",
-        "must_read",
-        "needs_cluster_time",
-        "replies",
-        "steps",
-        "to",
-        "tries",
-    )
-
-    def __init__(self, steps: Sequence[Step], budget: Budget, to: Any, deadline: float) -> None:
-        self._budget = budget
-        self._cost: Cost | None = None  # of the last run
-        self._value_bytes = 0  # of a large value that the last run has made
-        self.steps = steps
-        self.to = to
-        self.deadline = deadline
-        """The monotonic time after which no further attempt begins."""
-        self.replies: list[Any] = []
-        self.must_read = False
-        """True if the replicas refused the single-operation form, so the key must be read."""
-        self.needs_cluster_time = False
-        """True if the replicas refused a write of this job for the timestamp in its id."""
-        self.tries = 0
+    steps: Sequence[Step]
+    _budget: Budget
+    to: Any
+    deadline: float
+    """The monotonic time after which no further attempt begins."""
+    replies: Sequence[Any] = ()
+    must_read: bool = False
+    """True if the replicas refused the single-operation form, so the key must be read."""
+    needs_cluster_time: bool = False
+    """True if the replicas refused a write of this job for the timestamp in its id."""
+    tries: int = 0
+    _cost: Cost | None = None  # of the last run
+    _value_bytes: int = 0  # of a large value that the last run has made
 
     def run(self, cell: Cell) -> None:
         """Run the commands and set `replies`, or raise NeedsRead. A rerun refunds the last cost."""

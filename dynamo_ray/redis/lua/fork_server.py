@@ -28,6 +28,8 @@ from dynamo_ray.redis.lua.script_commands import ScriptCommands
 from dynamo_ray.redis.lua.values import MAX_JSON_DEPTH, MAX_PROCESS_BYTES
 from dynamo_ray.redis.replies import bytes_of
 
+_limits = cache(Limits)
+
 
 def main() -> None:
     if sys.argv[1:] != [LOADED_CODE]:
@@ -93,14 +95,10 @@ def _answer(
 
 
 def _commands(inputs: Inputs) -> ScriptCommands:
-    limits, offset_s = _limits(inputs.key_bytes, inputs.value_bytes), inputs.wall_s - monotonic()
+    limits = _limits(key_bytes=inputs.key_bytes, value_bytes=inputs.value_bytes)
+    offset_s = inputs.wall_s - monotonic()
     cell = None if inputs.cell is None else Cell.from_fields(inputs.cell, limits)
     return ScriptCommands(cell, inputs.may_write, limits, lambda: offset_s + monotonic())
-
-
-@cache
-def _limits(key_bytes: int, value_bytes: int) -> Limits:
-    return Limits(key_bytes=key_bytes, value_bytes=value_bytes)
 
 
 if __name__ == "__main__":

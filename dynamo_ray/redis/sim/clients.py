@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.redis.sim.commands import (
@@ -16,13 +16,11 @@ from dynamo_ray.redis.sim.commands import (
     unnoticed_writes,
 )
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.network import REDIS_PORT
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.exact import SETTLE_S, ExactHistory, ExactWorkload
 from dynamo_ray.wire.keys import client_token
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 FIRST_NUMBER = 1_000_000  # above those of the other clients of exact keys
 PATIENCE = 3  # times the cluster's time-out, which is long enough for most errors to arrive

@@ -8,6 +8,7 @@ read of an absent key. Any error except UNKNOWN claims that the command had no e
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol
 
@@ -42,21 +43,17 @@ class Channel(Protocol):
         """Send the commands as one pipeline, and return their replies, which may be ErrorReply."""
 
 
+@dataclass
 class RedisCommands:
-    """A Redis client. All clients share `numbers`, so that every written value is unique."""
+    """A Redis client. All clients share `_numbers`, so that every written value is unique."""
 
-    def __init__(
-        self,
-        name: str,
-        channel: Channel,
-        history: ExactHistory,
-        rng: Random,
-        numbers: Iterator[int],
-        ttl_share: float,
-    ) -> None:
-        self._name, self._channel, self._history, self._rng = name, channel, history, rng
-        self._numbers, self._ttl_share = numbers, ttl_share
-        self._last_read: dict[bytes, bytes | None] = {}
+    _name: str
+    _channel: Channel
+    _history: ExactHistory
+    _rng: Random
+    _numbers: Iterator[int]
+    _ttl_share: float
+    _last_read: dict[bytes, bytes | None] = field(default_factory=dict)
 
     async def run_any(self, key: bytes) -> ExactCall:
         writes = [self.set, self.set_nx, self.getset, self.incr, self.delete, self.expire]
