@@ -47,7 +47,7 @@ def report_bug(error: Exception, where: str = "in a Redis command") -> None:
     """Log an unexpected error. A failed assertion of the core also stops the coordinator."""
     _log.error("unexpected error %s", where, exc_info=error)
     if isinstance(error, AssertionError):  # server/fail_stop.py has set the loop's handler
-        asyncio.get_running_loop().call_exception_handler({"exception": error})
+        asyncio.get_running_loop().call_exception_handler({"message": where, "exception": error})
 
 
 class Store:

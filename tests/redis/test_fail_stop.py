@@ -10,7 +10,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.fail_stop import enable_fail_stop
 from tests.redis.harness import serving
 from tests.server.test_fail_stop import break_invariant
-from tests.support.loopback import run
+from tests.support.loopback import run_for_real, until
 
 
 def fail_outside_the_core(*_):
@@ -39,9 +39,8 @@ def test_failed_assertion_in_a_command_ends_the_process_only_if_it_is_the_cores(
                 patch.setattr(runtime, "end_process", exits.append)
                 patch.setattr(f"dynamo_ray.redis.{place}", bug)
                 client.writer.write(command + b"\n")
-                await asyncio.sleep(0.1)
+                await until(lambda: "unexpected error" in caplog.text)
 
     exits = []
-    run(scenario())
-    assert "unexpected error" in caplog.text
+    run_for_real(scenario())
     assert bool(exits) == (bug is break_invariant)
