@@ -386,7 +386,7 @@ static PyMethodDef sender_methods[] = {
      "Send an operation and return its future, or None if it needs the slow path."},
     {"call", (PyCFunction)(void (*)(void))sender_call, METH_FASTCALL,
      "Send an operation on the borrowed connection, and wait for its result in this thread."},
-    {"borrow", (PyCFunction)sender_borrow, METH_VARARGS, "Let other threads use the connection."},
+    {"borrow", (PyCFunction)sender_borrow, METH_VARARGS, "Lend the socket to other threads."},
     {"give_back", (PyCFunction)sender_give_back, METH_NOARGS,
      "Return the socket. Return (number of reads, unprocessed input, whether the socket is "
      "closed)."},
@@ -420,7 +420,7 @@ static PyMemberDef sender_members[] = {
     {"waiting", T_PYSSIZET, offsetof(Sender, waiting), READONLY,
      "The number of operations in flight."},
     {"sent_at", T_DOUBLE, offsetof(Sender, requests[0].sent_at), READONLY,
-     "When the oldest of them was sent."},
+     "When the oldest operation in flight was sent."},
     {"default_s", T_DOUBLE, offsetof(Sender, default_s), 0, "The client's default time-out."},
     {"extended_s", T_DOUBLE, offsetof(Sender, extended_s), 0,
      "The time-out that is sent for operations with the default time-out."},

@@ -1,5 +1,5 @@
-/* Signs and verifies context tokens, as core/versions/context.py does. A token is a MAC, which
- * consists of a header and a MAC, followed by a clock. */
+/* Signs and verifies context tokens, as core/versions/context.py does. A token consists of a
+ * header, a MAC and a clock. */
 #include "coordinator/coordinator.h"
 
 enum { MAC_AT = TOKEN_HEAD_SIZE - MAC_SIZE };
@@ -71,7 +71,7 @@ static bool is_same_mac(const uint8_t *a, const uint8_t *b) {
 }
 
 /* Verify the tokens of up to HASH_LANES rows. */
-static bool are_sealed(const Coordinator *coord, const Row *const *rows, size_t count) {
+static bool are_signed(const Coordinator *coord, const Row *const *rows, size_t count) {
     Scratch scratch[HASH_LANES];
     Message messages[HASH_LANES] = {0};
     uint8_t digests[HASH_LANES][MAC_SIZE];
@@ -97,8 +97,8 @@ bool has_valid_contexts(const Coordinator *coord, const ClientRequest *request) 
             return false;
         waiting[count++] = row;
         if (count < HASH_LANES) continue;
-        are_valid &= are_sealed(coord, waiting, count);
+        are_valid &= are_signed(coord, waiting, count);
         count = 0;
     }
-    return are_sealed(coord, waiting, count) && are_valid;
+    return are_signed(coord, waiting, count) && are_valid;
 }

@@ -136,7 +136,7 @@ static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kw
         head_size != sizeof coord->token_prefix) {
         PyErr_SetString(
             PyExc_ValueError,
-            "Coordinator needs a MAC key of 1 to 64 bytes and a 2-byte MAC header, and can be "
+            "Coordinator needs a MAC key of 1 to 64 bytes and a 2-byte token prefix, and can be "
             "initialized only once");
         return -1;
     }

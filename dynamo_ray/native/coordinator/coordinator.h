@@ -235,7 +235,7 @@ bool has_valid_contexts(const Coordinator *coord, const ClientRequest *request);
 /* Return the clock in a valid token. An absent token has an absent clock. */
 Slice clock_in(Slice token);
 
-/* Compute the MAC of each row's key and state into `coord->seals`. Returns false on error. */
+/* Compute the MAC of each row's key and state into `coord->macs`. Returns false on error. */
 bool sign_rows(Coordinator *coord, const Pending *req);
 
 /* Return the size of the token for a state's clock, and write that token. */

@@ -338,7 +338,7 @@ static PyMemberDef server_members[] = {
 PyTypeObject InlineServerType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.InlineServer",
-    .tp_doc = "What C code has borrowed from the members of one event loop.",
+    .tp_doc = "Serves requests in C while an event loop waits, on borrowed sockets and state.",
     .tp_basicsize = sizeof(InlineServer),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = server_new,

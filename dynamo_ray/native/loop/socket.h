@@ -1,5 +1,5 @@
 /* A connection's socket while C code uses it without Python. See `lend` and `take_back` in
- * wire/connections.py. */
+ * wire/lending.py. */
 #pragma once
 
 #include <sys/types.h>
