@@ -4,9 +4,6 @@
 #include "hash/hashes.h"
 #include "msgpack.h"
 
-enum { FRAME_HEAD = 12 };
-static const uint8_t FRAME_PREFIX[4] = {'D', 'R', 1, 0};
-
 /* Start a frame: reserve its header, and write the field count, call id and message kind. Returns
  * the frame's offset in the buffer, which must be passed to `end_frame`. */
 static inline size_t begin_frame(Buffer *buffer, size_t fields, uint64_t call, uint64_t kind) {
@@ -23,26 +20,26 @@ static inline bool end_frame(Buffer *buffer, size_t start) {
     if (buffer->failed) return false;
     uint8_t *head = buffer->ptr + start, *payload = head + FRAME_HEAD;
     size_t size = buffer->size - start - FRAME_HEAD;
-    memcpy(head, FRAME_PREFIX, sizeof FRAME_PREFIX);
-    write_u32(head + 4, (uint32_t)size);
-    write_u32(head + 8, crc32_update(0, payload, size));
+    write_u32(head, FRAME_PREFIX);
+    write_u32(head + FRAME_LENGTH_AT, (uint32_t)size);
+    write_u32(head + FRAME_CRC_AT, crc32_update(0, payload, size));
     return true;
 }
 
 /* Return the size that a frame has according to its header. */
 static inline size_t frame_size(const uint8_t *head) {
-    return FRAME_HEAD + (size_t)read_u32(head + 4);
+    return FRAME_HEAD + (size_t)read_u32(head + FRAME_LENGTH_AT);
 }
 
 /* Return the payload of the frame at `pos`. The result's `ptr` is NULL if Python must handle the
  * frame: it is incomplete, invalid, or so large that zlib computes its checksum faster. */
 static inline Slice frame_payload(const uint8_t *pos, size_t size) {
     Slice none = {NULL, 0};
-    if (size < FRAME_HEAD || memcmp(pos, FRAME_PREFIX, sizeof FRAME_PREFIX) != 0) return none;
-    size_t length = read_u32(pos + 4);
+    if (size < FRAME_HEAD || read_u32(pos) != FRAME_PREFIX) return none;
+    size_t length = read_u32(pos + FRAME_LENGTH_AT);
     if (length > LONG_BYTES && !has_fast_crc32) return none;
     if (length > size - FRAME_HEAD) return none;
-    if (crc32_update(0, pos + FRAME_HEAD, length) != read_u32(pos + 8)) return none;
+    if (crc32_update(0, pos + FRAME_HEAD, length) != read_u32(pos + FRAME_CRC_AT)) return none;
     return (Slice){pos + FRAME_HEAD, length};
 }
 

@@ -11,6 +11,7 @@ import zlib
 from pathlib import Path
 from struct import Struct, calcsize
 
+from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import content
 from dynamo_ray.core.messages import exact, messages, read_replies
@@ -20,7 +21,16 @@ from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, exp
 
 def formats_header() -> str:
     """Return the text of formats.h: the message kinds, enum values and layouts that C code uses."""
+    log_fields = "_ KIND SEGMENT OFFSET POSITION LENGTH CRC PARTITIONS LIST_CRC"
     numbers = {
+        **_offsets(frames.WIRE_HEADER, "FRAME_{}_AT", "_ LENGTH CRC"),
+        "FRAME_HEAD": frames.WIRE_HEADER.size,
+        "FRAME_PREFIX": frames.WIRE_PREFIX,
+        **_offsets(frames.LOG_HEADER, "LOG_{}_AT", log_fields),
+        "LOG_HEAD_CRC_AT": frames.LOG_HEADER.size,
+        "LOG_MAGIC": int.from_bytes(frames.LOG_MAGIC, "big"),
+        "LOG_BATCH": frames.BATCH,
+        "LOG_DELTAS": frames.DELTAS,
         **_kinds(messages, "Mint Merge Fetch Minted Merged Fetched"),
         **_kinds(messages, "ClientPut ClientGet PutDone GetDone"),
         **_kinds(exact, "FetchExact FetchedExact ClientExact ExactDone"),

@@ -20,20 +20,18 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from dynamo_ray.core.frame_layouts import LOG_HEADER, LOG_KINDS, LOG_MAGIC
+
 LOG_FORMAT = 1
 SEGMENT_MAGIC = b"DYNRLOG\n"
 SEGMENT = struct.Struct(">8sHH8s32sQQ")
 SEGMENT_BYTES = SEGMENT.size + 4
 
-FRAME_MAGIC = b"\xd7DR\x1e"
-FRAME = struct.Struct(">4sHQQQIIII")
+FRAME_MAGIC, FRAME = LOG_MAGIC, LOG_HEADER
 FRAME_BYTES = FRAME.size + 4
 HEAD = struct.Struct(FRAME.format + "I")
 CRC = PARTITION = struct.Struct(">I")
-
-# Frame kinds. CLOSED marks a clean shutdown. DELTAS is a BATCH in which some records are deltas.
-BATCH, CLOSED, DELTAS = 0, 1, 2
-KINDS = (BATCH, CLOSED, DELTAS)
+BATCH, CLOSED, DELTAS = KINDS = LOG_KINDS
 
 
 class StoreId(NamedTuple):

@@ -12,21 +12,18 @@ than the limit. After an invalid frame it rejects all input, because the frame b
 
 from __future__ import annotations
 
-import struct
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import msgpack
 
+from dynamo_ray.core.frame_layouts import WIRE_HEADER, WIRE_PREFIX, WIRE_VERSION
 from dynamo_ray.native import crc32, packed
 from dynamo_ray.wire.errors import FrameError, FrameFault
 
-VERSION = 1
-HEADER = struct.Struct(">III")
+HEADER, PREFIX = WIRE_HEADER, WIRE_PREFIX
 HEADER_BYTES = HEADER.size
-# Magic, version and flags as one integer, so that a single comparison checks all three.
-PREFIX = int.from_bytes(b"DR" + bytes((VERSION, 0)), "big")
 MAX_FRAME_BYTES = 64 << 20
 PREAUTH_FRAME_BYTES = 4096  # the limit before authentication; a handshake needs only 300 bytes
 # The list length limit before authentication. msgpack allocates a list before it reads the items,
@@ -163,11 +160,11 @@ class FrameReader:
                 f"received data that starts with {magic:#06x} instead of the magic bytes 'DR';"
                 " check that the other side is a dynamo_ray member or client",
             )
-        if version != VERSION:
+        if version != WIRE_VERSION:
             self._refuse(
                 FrameFault.BAD_VERSION,
                 f"received a frame in wire format {version}, but this release supports only format"
-                f" {VERSION}; run the same release of dynamo_ray on both sides",
+                f" {WIRE_VERSION}; run the same release of dynamo_ray on both sides",
             )
         if flags:
             self._refuse(

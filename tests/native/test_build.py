@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.core import frame_layouts
 from dynamo_ray.core.messages import messages, read_replies
 from dynamo_ray.native import ENVIRONMENT, FOLDER, found, has_poller, module, why_unused
 from dynamo_ray.native.openssl import has_native_cipher
@@ -63,6 +64,8 @@ def test_type_stub_declares_exactly_the_names_of_the_module() -> None:
     [
         (messages.ClientPut, "KIND", 99, "CLIENT_PUT 99"),
         (read_replies, "HEAD", struct.Struct(">BIQH"), "READ_REPLY_TTL_AT 5"),
+        (frame_layouts, "WIRE_HEADER", struct.Struct(">IQI"), "FRAME_CRC_AT 12"),
+        (frame_layouts, "LOG_HEADER", struct.Struct(">4sIQQQIIII"), "LOG_SEGMENT_AT 8"),
     ],
 )
 def test_library_is_not_loaded_after_a_format_changed_in_python(

@@ -48,8 +48,8 @@ static SocketState peek(int fd) {
  * complete or must be left to the event loop. */
 static size_t missing_bytes(const Buffer *in) {
     if (in->size < FRAME_HEAD) return FRAME_HEAD - in->size;
-    size_t length = read_u32(in->ptr + 4), held = in->size - FRAME_HEAD;
-    bool is_ours = memcmp(in->ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0;
+    size_t length = read_u32(in->ptr + FRAME_LENGTH_AT), held = in->size - FRAME_HEAD;
+    bool is_ours = read_u32(in->ptr) == FRAME_PREFIX;
     return is_ours && length <= MAX_REPLY_BYTES && held < length ? length - held : 0;
 }
 

@@ -6,8 +6,6 @@
 
 enum { MAX_PARTITIONS = 16384 };
 
-const uint8_t FRAME_MAGIC[4] = {0xD7, 'D', 'R', 0x1E};
-
 /* The constant parts of the header of an Arrow RecordBatch with 4 columns and 11 buffers.
  * `write_message_head` writes the sizes and offsets between them. */
 static const uint8_t MESSAGE[40] = {
@@ -163,13 +161,13 @@ static Slice state_at(const Source *src, size_t row) {
     return slice_of(state);
 }
 
-/* Return the frame's kind byte: 2 if any state is a delta (core/versions/deltas.py), else 0. */
+/* Return the frame's kind, which says whether any state is a delta (core/versions/deltas.py). */
 static uint8_t frame_kind(const Source *src) {
     for (size_t i = 0; i < src->rows; i++) {
         Slice state = state_at(src, i);
-        if (state.size > 0 && state.ptr[0] == DELTA_RECORD) return 2;
+        if (state.size > 0 && state.ptr[0] == DELTA_RECORD) return LOG_DELTAS;
     }
-    return 0;
+    return LOG_BATCH;
 }
 
 /* Write the sorted distinct partitions to `parts`. Returns their count, or -1 if invalid. */
@@ -215,25 +213,25 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
         body.hints_size += hints_at(src, i).size;
     }
     lay_out_body(&body);
-    size_t head = FRAME_SIZE + 4 + 4 * (size_t)count, size = MESSAGE_HEAD + body.size;
+    size_t head = LOG_HEAD + 4 * (size_t)count, size = MESSAGE_HEAD + body.size;
     PyObject *frame = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(head + size));
     if (frame != NULL) {
         uint8_t *pos = (uint8_t *)PyBytes_AS_STRING(frame), *message = pos + head;
-        uint8_t *list = pos + FRAME_SIZE + 4;
+        uint8_t *list = pos + LOG_HEAD;
         memset(pos, 0, head + MESSAGE_HEAD);
         for (int64_t i = 0; i < count; i++) write_u32(list + 4 * i, parts[i]);
         write_message_head(message, &body);
         write_body(message + MESSAGE_HEAD, &body, src);
-        memcpy(pos, FRAME_MAGIC, sizeof FRAME_MAGIC);
-        pos[5] = frame_kind(src);
-        write_u64(pos + 6, segment);
-        write_u64(pos + 14, offset);
-        write_u64(pos + 22, position);
-        write_u32(pos + 30, (uint32_t)size);
-        write_u32(pos + 34, crc32_update(seed, message, size));
-        write_u32(pos + 38, (uint32_t)count);
-        write_u32(pos + 42, crc32_update(seed, list, 4 * (size_t)count));
-        write_u32(pos + 46, crc32_update(seed, pos, FRAME_SIZE));
+        write_u32(pos, LOG_MAGIC);
+        pos[LOG_KIND_AT + 1] = frame_kind(src); /* the low byte */
+        write_u64(pos + LOG_SEGMENT_AT, segment);
+        write_u64(pos + LOG_OFFSET_AT, offset);
+        write_u64(pos + LOG_POSITION_AT, position);
+        write_u32(pos + LOG_LENGTH_AT, (uint32_t)size);
+        write_u32(pos + LOG_CRC_AT, crc32_update(seed, message, size));
+        write_u32(pos + LOG_PARTITIONS_AT, (uint32_t)count);
+        write_u32(pos + LOG_LIST_CRC_AT, crc32_update(seed, list, 4 * (size_t)count));
+        write_u32(pos + LOG_HEAD_CRC_AT, crc32_update(seed, pos, LOG_HEAD_CRC_AT));
     }
     PyMem_Free(parts);
     return frame;

@@ -4,9 +4,7 @@
 
 #include "node/changes.h"
 
-enum { FRAME_SIZE = 46, MESSAGE_HEAD = 336 };
-
-extern const uint8_t FRAME_MAGIC[4];
+enum { LOG_HEAD = LOG_HEAD_CRC_AT + 4, MESSAGE_HEAD = 336 };
 
 /* The offsets and sizes of the column buffers in the body of the Arrow message. */
 typedef struct {

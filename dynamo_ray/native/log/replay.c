@@ -55,18 +55,19 @@ static bool read_message(LogFrame *frame, const uint8_t *pos, uint64_t size, uin
 
 static bool read_frame(LogFrame *frame, const Segment *log, uint64_t pos, uint64_t partitions) {
     const uint8_t *head = log->ptr + pos;
-    if (pos + FRAME_SIZE + 4 > log->size || memcmp(head, FRAME_MAGIC, sizeof FRAME_MAGIC))
-        return false;
-    uint64_t size = read_u32(head + 30), list = 4 * (uint64_t)read_u32(head + 38);
-    bool head_ok = head[4] == 0 && head[5] == 0 && read_u64(head + 6) == log->segment &&
-                   read_u64(head + 14) == pos &&
-                   read_u32(head + 46) == crc32_update(log->seed, head, FRAME_SIZE);
-    frame->position = read_u64(head + 22);
-    frame->end = pos + FRAME_SIZE + 4 + list + size;
+    if (pos + LOG_HEAD > log->size || read_u32(head) != LOG_MAGIC) return false;
+    uint64_t size = read_u32(head + LOG_LENGTH_AT),
+             list = 4 * (uint64_t)read_u32(head + LOG_PARTITIONS_AT);
+    bool head_ok =
+        read_u16(head + LOG_KIND_AT) == LOG_BATCH &&
+        read_u64(head + LOG_SEGMENT_AT) == log->segment && read_u64(head + LOG_OFFSET_AT) == pos &&
+        read_u32(head + LOG_HEAD_CRC_AT) == crc32_update(log->seed, head, LOG_HEAD_CRC_AT);
+    frame->position = read_u64(head + LOG_POSITION_AT);
+    frame->end = pos + LOG_HEAD + list + size;
     if (!head_ok || frame->end > log->size) return false;
-    const uint8_t *parts = head + FRAME_SIZE + 4, *message = parts + list;
-    return crc32_update(log->seed, parts, list) == read_u32(head + 42) &&
-           crc32_update(log->seed, message, size) == read_u32(head + 34) &&
+    const uint8_t *parts = head + LOG_HEAD, *message = parts + list;
+    return crc32_update(log->seed, parts, list) == read_u32(head + LOG_LIST_CRC_AT) &&
+           crc32_update(log->seed, message, size) == read_u32(head + LOG_CRC_AT) &&
            read_message(frame, message, size, partitions);
 }
 

@@ -54,7 +54,7 @@ static size_t whole_frames(Slice input) {
  * Python gets it from there. Returns 1, 0 if Python must have it now, or -1 on error. */
 static int begin_frame_input(InlineConnection *conn, Slice start) {
     if (!is_wanted(conn, start) || frame_size(start.ptr) > MAX_FRAME_BYTES) return 0;
-    int rc = memcmp(start.ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0 ? borrow_conn(conn) : 0;
+    int rc = read_u32(start.ptr) == FRAME_PREFIX ? borrow_conn(conn) : 0;
     if (rc != 1) return rc;
     assert(conn->input.size == 0);
     /* With TLS, a read needs more room than the plaintext that it returns. */

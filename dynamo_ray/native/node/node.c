@@ -206,7 +206,7 @@ static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize
     if (PyErr_Occurred()) return NULL;
     const uint8_t *pos = slice_of(args[0]).ptr, *end = pos + PyBytes_GET_SIZE(args[0]);
     while (end - pos > FRAME_HEAD) {
-        size_t size = read_u32(pos + 4);
+        size_t size = read_u32(pos + FRAME_LENGTH_AT);
         if (size > (size_t)(end - pos) - FRAME_HEAD) break;
         Reader reader = {pos + FRAME_HEAD, pos + FRAME_HEAD + size, false};
         read_array(&reader);

@@ -87,7 +87,7 @@ bool write_delta(Buffer *out, const NewVersion *version, const State *replaced) 
     if (fields == NULL) return false;
     write_u32(out->ptr + VERSIONS_AT, 1);
     write_u32(fields, (uint32_t)writer);
-    write_u64(fields + 4, version->counter);
+    write_u64(fields + COUNTER_IN_VERSION, version->counter);
     fields[KIND_IN_VERSION] = kind_of(put);
     write_u64(fields + WALL_IN_VERSION, version->wall_ms);
     write_u64(fields + EXPIRY_IN_VERSION, expiry_of(put->ttl_ms, version->wall_ms));

@@ -126,7 +126,7 @@ static bool has_canonical_versions(const State *state) {
         if (state->size - at < VERSION_SIZE) return false;
         const uint8_t *fields = state->head + at;
         size_t index = read_u32(fields), length = read_u32(fields + LENGTH_IN_VERSION);
-        uint64_t counter = read_u64(fields + 4);
+        uint64_t counter = read_u64(fields + COUNTER_IN_VERSION);
         if (length > state->size - at - VERSION_SIZE || !has_valid_payload(fields)) return false;
         if (index >= state->writer_count || counter == 0) return false;
         if (!covers_at(state, index, counter)) return false;
