@@ -2,11 +2,9 @@
  * allocator, so that tests can make any allocation fail. */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "objects.h"
 
 #include <assert.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -99,8 +97,7 @@ static inline uint8_t *reserve_or_raise(Buffer *buffer, size_t size) {
     uint8_t *pos = reserve(buffer, size ? size : 1); /* an empty buffer has no memory to point to */
     if (pos != NULL) return pos;
     buffer->failed = false;
-    PyErr_NoMemory();
-    return NULL;
+    return (uint8_t *)PyErr_NoMemory();
 }
 
 /* Append `bytes` to the buffer. Returns false if out of memory. */

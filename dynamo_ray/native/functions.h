@@ -3,6 +3,13 @@
 
 #include "bytes.h"
 
+/* The names of Python attributes that hot paths use. module.c interns them. */
+extern struct Names {
+    PyObject *open_now, *open_calls, *send_now, *send_soon, *abort; /* of a Connection */
+    PyObject *create_future, *set_result, *done;                    /* of asyncio */
+    PyObject *deadline, *_chosen; /* of a request's handle, and of a get's result */
+} names;
+
 /* Merkle tree hashing for core/replica/forest.py. The docstrings are in module.c. */
 PyObject *mark_stale(PyObject *module, PyObject *args);
 PyObject *find_stale(PyObject *module, PyObject *args);

@@ -28,6 +28,15 @@ static PyModuleDef module = {
     .m_methods = functions,
 };
 
+struct Names names;
+
+static bool intern_names(void) {
+#define INTERN(name) (names.name = PyUnicode_InternFromString(#name))
+    return INTERN(open_now) && INTERN(open_calls) && INTERN(send_now) && INTERN(send_soon) &&
+           INTERN(abort) && INTERN(create_future) && INTERN(set_result) && INTERN(done) &&
+           INTERN(deadline) && INTERN(_chosen);
+}
+
 /* Returns whether this build evaluates the argument of assert(). */
 static int assertions_are_active(void) {
     int active = 0;
@@ -40,7 +49,7 @@ PyMODINIT_FUNC PyInit__compiled(void) {
                                         add_sender, add_crc32, add_inline_server, add_columns,
                                         add_poller, add_cipher};
     crc32_init();
-    PyObject *result = timing_init() ? NULL : PyModule_Create(&module);
+    PyObject *result = timing_init() || !intern_names() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)
         if (parts[i](result)) Py_CLEAR(result);
     if (result != NULL && PyModule_AddIntConstant(result, "SOURCES", SOURCES)) Py_CLEAR(result);

@@ -137,9 +137,5 @@ static inline void put_bytes(Buffer *buffer, const uint8_t *bytes, size_t size) 
         return;
     }
     put_bytes_head(buffer, size);
-    uint8_t *pos = reserve(buffer, size);
-    if (pos != NULL) {
-        memcpy(pos, bytes, size);
-        buffer->size += size;
-    }
+    append_bytes(buffer, (Slice){bytes, size});
 }

@@ -35,10 +35,7 @@ void hist_record(Histogram *hist, double seconds, uint64_t count) {
 
 PyObject *hist_to_tuple(const Histogram *hist) {
     PyObject *counts = PyList_New((Py_ssize_t)bound_count + 1);
-    for (size_t i = 0; counts != NULL && i <= bound_count; i++) {
-        PyObject *count = PyLong_FromUnsignedLongLong(hist->counts[i]);
-        if (count == NULL) Py_CLEAR(counts);
-        else PyList_SET_ITEM(counts, (Py_ssize_t)i, count);
-    }
+    for (size_t i = 0; counts != NULL && i <= bound_count; i++)
+        set_or_clear(&counts, i, PyLong_FromUnsignedLongLong(hist->counts[i]));
     return counts == NULL ? NULL : Py_BuildValue("Nd", counts, hist->total_s);
 }

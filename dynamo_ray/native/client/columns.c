@@ -54,21 +54,15 @@ static PyObject *put_ids(PyObject *Py_UNUSED(module), PyObject *args) {
     const char *seed;
     Py_ssize_t size, count;
     if (!PyArg_ParseTuple(args, "y#n", &seed, &size, &count)) return NULL;
-    if (size != SEED_SIZE || count < 0 || count > UINT32_MAX) {
-        PyErr_SetString(PyExc_ValueError,
-                        "put_ids() needs a 16-byte seed and a count from 0 to 2**32 - 1");
-        return NULL;
-    }
-    uint32_t first = read_u32((const uint8_t *)seed + SEED_SIZE - COUNTER_SIZE);
+    if (size != SEED_SIZE || count < 0 || count > UINT32_MAX)
+        return PyErr_Format(PyExc_ValueError,
+                            "put_ids() needs a 16-byte seed and a count from 0 to 2**32 - 1");
+    uint8_t id[SEED_SIZE], *counter = id + SEED_SIZE - COUNTER_SIZE;
+    memcpy(id, seed, SEED_SIZE);
     PyObject *ids = PyList_New(count);
     for (Py_ssize_t i = 0; ids != NULL && i < count; i++) {
-        PyObject *id = PyBytes_FromStringAndSize(seed, SEED_SIZE);
-        if (id == NULL) {
-            Py_CLEAR(ids);
-            break;
-        }
-        write_u32((uint8_t *)PyBytes_AS_STRING(id) + SEED_SIZE - COUNTER_SIZE, first + (uint32_t)i);
-        PyList_SET_ITEM(ids, i, id);
+        set_or_clear(&ids, i, to_bytes((Slice){id, SEED_SIZE}));
+        write_u32(counter, read_u32(counter) + 1);
     }
     return ids;
 }
@@ -83,10 +77,7 @@ static void put_text(Buffer *out, const char *text, size_t size) {
         put_byte(out, (uint8_t)(0xD9 + tag));
         put_number(out, size, (size_t)1 << tag);
     }
-    uint8_t *pos = reserve(out, size);
-    if (pos == NULL) return;
-    memcpy(pos, text, size);
-    out->size += size;
+    append_bytes(out, (Slice){(const uint8_t *)text, size});
 }
 
 static bool put_int(Buffer *out, PyObject *number) {

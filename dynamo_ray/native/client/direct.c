@@ -76,10 +76,8 @@ static bool is_socket_closed(Sender *sender) {
 PyObject *sender_borrow(Sender *sender, PyObject *args) {
     PyObject *sock, *local = NULL;
     if (!PyArg_ParseTuple(args, "O|O!", &sock, &InlineConnectionType, &local)) return NULL;
-    if (sender->waiting || sender->has_caller || sender->sock.is_active) {
-        PyErr_SetString(PyExc_RuntimeError, "borrow() needs a sender that is not in use");
-        return NULL;
-    }
+    if (sender->waiting || sender->has_caller || sender->sock.is_active)
+        return PyErr_Format(PyExc_RuntimeError, "borrow() needs a sender that is not in use");
     if (sender->wake[0] < 0 && !open_pipe(sender->wake)) return PyErr_SetFromErrno(PyExc_OSError);
     Py_XSETREF(sender->local, (InlineConnection *)Py_XNewRef(local));
     sender->loop_thread = PyThread_get_thread_ident();
@@ -88,10 +86,8 @@ PyObject *sender_borrow(Sender *sender, PyObject *args) {
 
 /* give_back(): an operation in flight stays, for `detach`. */
 PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
-    if (!sender->sock.is_active) {
-        PyErr_SetString(PyExc_RuntimeError, "give_back() was called without borrow()");
-        return NULL;
-    }
+    if (!sender->sock.is_active)
+        return PyErr_Format(PyExc_RuntimeError, "give_back() was called without borrow()");
     sender->sock.is_active = false;
     /* The write fails only if the pipe is full, which wakes the caller too. */
     if (sender->has_caller && write(sender->wake[1], "", 1) < 0) errno = 0;
@@ -182,10 +178,8 @@ PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
     BorrowedSocket *sock = &sender->sock;
     double now;
-    if (count != 4) {
-        PyErr_SetString(PyExc_TypeError, "call() takes row, options, waiter and is_exact");
-        return NULL;
-    }
+    if (count != 4)
+        return PyErr_Format(PyExc_TypeError, "call() takes row, options, waiter and is_exact");
     int is_simple = read_operation(sender, args[0], args[1], args[3] == Py_True, &operation);
     if (is_simple <= 0) return is_simple < 0 ? NULL : Py_NewRef(Py_None);
     if (!read_clock(sender->clock, &now)) return NULL;

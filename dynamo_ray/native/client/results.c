@@ -1,8 +1,6 @@
 /* Speeds up creating and reading the result objects of client/results.py. */
 #include "functions.h"
 
-#include <structmember.h>
-
 #include "versions/versions.h"
 
 typedef struct {
@@ -10,8 +8,6 @@ typedef struct {
     PyObject *state, *mac, *resolver;
     char degraded;
 } FoundBase;
-
-static PyObject *resolve_name; /* name of the Python method that decodes non-simple states */
 
 static void set_fields(FoundBase *self, PyObject *state, PyObject *mac, PyObject *resolver,
                        bool degraded) {
@@ -82,7 +78,7 @@ static PyObject *found_value(FoundBase *self, void *Py_UNUSED(unused)) {
         Version only = first_version(&state);
         return only.fields[KIND_IN_VERSION] == VALUE ? to_bytes(only.payload) : Py_NewRef(Py_None);
     }
-    return PyObject_CallMethodNoArgs((PyObject *)self, resolve_name);
+    return PyObject_CallMethodNoArgs((PyObject *)self, names._chosen); /* decodes other states */
 }
 
 static int found_traverse(FoundBase *self, visitproc visit, void *arg) {
@@ -164,19 +160,11 @@ static PyObject *written_of(PyObject *Py_UNUSED(module), PyObject *args) {
     PyTypeObject *type;
     PyObject *contexts;
     if (!PyArg_ParseTuple(args, "O!O!", &PyType_Type, &type, &PyList_Type, &contexts)) return NULL;
-    if (!PyType_IsSubtype(type, &PyTuple_Type)) {
-        PyErr_SetString(PyExc_TypeError, "written_of() needs a subclass of tuple");
-        return NULL;
-    }
+    if (!PyType_IsSubtype(type, &PyTuple_Type))
+        return PyErr_Format(PyExc_TypeError, "written_of() needs a subclass of tuple");
     PyObject *list = PyList_New(PyList_GET_SIZE(contexts));
-    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(contexts); i++) {
-        PyObject *written = new_single(type, PyList_GET_ITEM(contexts, i));
-        if (written == NULL) {
-            Py_CLEAR(list);
-            break;
-        }
-        PyList_SET_ITEM(list, i, written);
-    }
+    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(contexts); i++)
+        set_or_clear(&list, i, new_single(type, PyList_GET_ITEM(contexts, i)));
     return list;
 }
 
@@ -187,9 +175,5 @@ static PyMethodDef functions[] = {
 };
 
 int add_results(PyObject *module) {
-    resolve_name = PyUnicode_InternFromString("_chosen");
-    if (resolve_name == NULL || PyType_Ready(&FoundBaseType) ||
-        PyModule_AddFunctions(module, functions))
-        return -1;
-    return PyModule_AddObjectRef(module, "FoundBase", (PyObject *)&FoundBaseType);
+    return PyModule_AddType(module, &FoundBaseType) ? -1 : PyModule_AddFunctions(module, functions);
 }

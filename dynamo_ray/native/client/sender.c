@@ -8,7 +8,6 @@
  * batches. */
 #include "client/sender.h"
 
-#include <structmember.h>
 #include <unistd.h>
 
 #include "coordinator/parser.h"
@@ -16,9 +15,6 @@
 #include "functions.h"
 
 enum { BASIC_OPTIONS = 2 }; /* the fast path supports only the first two RequestOptions */
-
-/* method names */
-static PyObject *open_now, *open_calls, *send_now, *send_soon, *create_future, *set_result, *done;
 
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
     assert(sender->waiting < MAX_PIPELINED);
@@ -50,25 +46,11 @@ static size_t index_of(const Sender *sender, uint64_t call) {
 
 /* ---- sending */
 
-/* Get the last call id and the coordinator's time. False if the connection cannot send now. */
-static bool open_call(Sender *sender, unsigned long long *last, long long *clock_ms) {
-    PyObject *method = sender->waiting ? open_calls : open_now;
-    PyObject *result = PyObject_CallMethodNoArgs(sender->connection, method);
-    if (result == NULL || result == Py_None) {
-        Py_XDECREF(result);
-        return false;
-    }
-    bool is_open = PyArg_ParseTuple(result, "KL", last, clock_ms) && *clock_ms >= 0;
-    Py_DECREF(result);
-    return is_open;
-}
-
 /* Write one field of an operation as a column with one item; None becomes nil. */
 static void put_single(Buffer *out, PyObject *item) {
-    bool is_bytes = PyBytes_CheckExact(item);
+    Slice bytes = PyBytes_CheckExact(item) ? slice_of(item) : (Slice){NULL, 0};
     put_array(out, 1);
-    put_bytes(out, is_bytes ? (const uint8_t *)PyBytes_AS_STRING(item) : NULL,
-              is_bytes ? (size_t)PyBytes_GET_SIZE(item) : 0);
+    put_bytes(out, bytes.ptr, bytes.size);
 }
 
 /* Write the fields of a ClientExact that follow the key of a single get. */
@@ -102,15 +84,8 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
 
 /* A request that follows others waits for the end of the loop's iteration, to share a write. */
 static bool send_request(Sender *sender, uint64_t call) {
-    PyObject *method = sender->waiting > 1 ? send_soon : send_now;
-    PyObject *frame = buffer_bytes(&sender->out);
-    PyObject *last = PyLong_FromUnsignedLongLong(call), *sent = NULL;
-    if (frame != NULL && last != NULL)
-        sent = PyObject_CallMethodObjArgs(sender->connection, method, frame, last, NULL);
-    Py_XDECREF(frame);
-    Py_XDECREF(last);
-    Py_XDECREF(sent);
-    return sent != NULL;
+    PyObject *method = sender->waiting > 1 ? names.send_soon : names.send_now;
+    return send_calls(sender->connection, method, buffer_bytes(&sender->out), call);
 }
 
 /* Return whether `row` is a put (see rows.put_row) or a 1-tuple with the key of a get. */
@@ -160,26 +135,23 @@ static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t
     unsigned long long last;
     long long clock_ms;
     double now;
-    if (count != 2 && count != 3) {
-        PyErr_SetString(PyExc_TypeError, "submit() takes row, options and optionally is_exact");
-        return NULL;
-    }
+    if (count != 2 && count != 3)
+        return PyErr_Format(PyExc_TypeError, "submit() takes row, options and optionally is_exact");
     size_t most = sender->is_pipelined && !sender->sock.is_active ? MAX_PIPELINED : 1;
     if (!sender->is_open || sender->waiting >= most) Py_RETURN_NONE;
     bool is_exact = count == 3 && args[2] == Py_True;
+    PyObject *open = sender->waiting ? names.open_calls : names.open_now;
     if (read_operation(sender, args[0], args[1], is_exact, &operation) != 1 ||
-        !open_call(sender, &last, &clock_ms) || !read_clock(sender->clock, &now))
+        !open_calls(sender->connection, open, &last, &clock_ms) || !read_clock(sender->clock, &now))
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     if (!encode_request(sender, &operation, last + 2, (uint64_t)clock_ms)) return NULL;
-    PyObject *future = PyObject_CallMethodNoArgs(sender->loop, create_future);
+    PyObject *future = PyObject_CallMethodNoArgs(sender->loop, names.create_future);
     if (future == NULL) return NULL;
     track_request(sender, &operation, future, now);
     bool ok = send_request(sender, operation.call);
     if (ok && !sender->is_used) {
         sender->is_used = true;
-        PyObject *result = PyObject_CallNoArgs(sender->on_first);
-        ok = result != NULL;
-        Py_XDECREF(result);
+        ok = succeeded(PyObject_CallNoArgs(sender->on_first));
     }
     if (!ok) {
         clear_request(sender, index_of(sender, operation.call));
@@ -248,16 +220,15 @@ static bool resolve(Sender *sender, size_t at, PyObject *result) {
     if (!read_clock(sender->clock, &now)) return false;
     if ((at = index_of(sender, call)) == sender->waiting) return true;
     record_latency(sender, at, now);
-    PyObject *future = Py_NewRef(sender->requests[at].waiter), *ret = NULL;
-    PyObject *is_done = PyObject_CallMethodNoArgs(future, done);
-    if (is_done != NULL)
-        ret = is_done == Py_True ? Py_NewRef(Py_None)
-                                 : PyObject_CallMethodOneArg(future, set_result, result);
-    if (ret != NULL) clear_request(sender, index_of(sender, call));
+    PyObject *future = Py_NewRef(sender->requests[at].waiter);
+    PyObject *is_done = PyObject_CallMethodNoArgs(future, names.done);
+    bool ok = is_done != NULL;
+    if (ok && is_done != Py_True)
+        ok = succeeded(PyObject_CallMethodOneArg(future, names.set_result, result));
+    if (ok) clear_request(sender, index_of(sender, call));
     Py_XDECREF(is_done);
-    Py_XDECREF(ret);
     Py_DECREF(future);
-    return ret != NULL;
+    return ok;
 }
 
 /* Process one message. Returns 1 if it was an awaited reply, 0 if not, and -1 on error. */
@@ -445,19 +416,6 @@ static PyTypeObject SenderType = {
 };
 
 int add_sender(PyObject *module) {
-    struct {
-        PyObject **name;
-        const char *text;
-    } names[] = {{&open_now, "open_now"},
-                 {&send_now, "send_now"},
-                 {&open_calls, "open_calls"},
-                 {&send_soon, "send_soon"},
-                 {&create_future, "create_future"},
-                 {&set_result, "set_result"},
-                 {&done, "done"}};
-    for (size_t i = 0; i < sizeof names / sizeof *names; i++)
-        if ((*names[i].name = PyUnicode_InternFromString(names[i].text)) == NULL) return -1;
-    if (PyType_Ready(&SenderType)) return -1;
     if (PyModule_AddIntConstant(module, "MAX_PIPELINED", MAX_PIPELINED)) return -1;
-    return PyModule_AddObjectRef(module, "Sender", (PyObject *)&SenderType);
+    return PyModule_AddType(module, &SenderType);
 }

@@ -21,13 +21,9 @@ static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
     bool ok = states != NULL && macs != NULL && sign_rows(coord, req);
     for (size_t i = 0; ok && i < req->count; i++) {
         const Slice *state = &req->rows[i].value;
-        PyObject *mac = token_object(mac_of(coord, i), state, is_put(req));
-        ok = mac != NULL;
-        if (ok) PyList_SET_ITEM(macs, (Py_ssize_t)i, mac);
-        if (!ok || is_put(req)) continue;
-        PyObject *value = bytes_or_none(*state);
-        ok = value != NULL;
-        if (ok) PyList_SET_ITEM(states, (Py_ssize_t)i, value);
+        set_or_clear(&macs, i, token_object(mac_of(coord, i), state, is_put(req)));
+        if (macs != NULL && !is_put(req)) set_or_clear(&states, i, bytes_or_none(*state));
+        ok = states != NULL && macs != NULL;
     }
     if (ok) columns = is_put(req) ? PyTuple_Pack(1, macs) : PyTuple_Pack(2, states, macs);
     Py_XDECREF(states);
@@ -65,12 +61,6 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
 
-/* Return the frame of the answer, for a request that came in a frame. */
-static PyObject *answer_frame(Coordinator *coord, const Pending *req) {
-    if (!encode_answer(coord, req)) return NULL;
-    return buffer_bytes(&coord->body);
-}
-
 size_t found_bytes(const Pending *req) {
     size_t found = 0;
     for (size_t i = 0; !is_put(req) && i < req->count; i++) found += req->rows[i].value.size;
@@ -79,7 +69,8 @@ size_t found_bytes(const Pending *req) {
 
 /* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
 static PyObject *build_answer(Coordinator *coord, const Pending *req) {
-    PyObject *body = req->call ? answer_frame(coord, req) : answer_columns(coord, req);
+    if (req->call && !encode_answer(coord, req)) return NULL; /* it came in a frame */
+    PyObject *body = req->call ? buffer_bytes(&coord->body) : answer_columns(coord, req);
     return body == NULL ? NULL
                         : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found_bytes(req),
                                         (Py_ssize_t)req->count, body);
@@ -88,16 +79,12 @@ static PyObject *build_answer(Coordinator *coord, const Pending *req) {
 /* Count an answered request. Its latency is measured when the answer is sent. */
 static void count_answer(Coordinator *coord, const Pending *req) {
     OpStats *stats = &coord->stats[kind_index(req)];
-    uint8_t *pos = reserve(&stats->starts, sizeof req->start_time);
     stats->keys += req->count;
     coord->deletes += req->deletes;
-    if (pos == NULL) { /* out of memory: record the latency now, which is close enough */
-        stats->starts.failed = false;
-        hist_record(&stats->latency, coord->now - req->start_time, 1);
-        return;
-    }
-    memcpy(pos, &req->start_time, sizeof req->start_time);
-    stats->starts.size += sizeof req->start_time;
+    Slice start = {(const uint8_t *)&req->start_time, sizeof req->start_time};
+    if (append_bytes(&stats->starts, start)) return;
+    stats->starts.failed = false; /* out of memory: record the latency now, which is close enough */
+    hist_record(&stats->latency, coord->now - req->start_time, 1);
 }
 
 static void flush_latencies(OpStats *stats, double now) {
@@ -117,10 +104,7 @@ void record_latencies(Coordinator *coord, double now) {
 static bool deliver(Coordinator *coord, Pending *req) {
     int rc = req->handle == NULL ? answer_inline(coord, req) : 0;
     if (rc != 0 || is_for_callers(coord)) return rc == 1;
-    PyObject *result = report_request(coord, req) ? build_answer(coord, req) : NULL;
-    bool ok = result != NULL && PyList_Append(coord->answers, result) == 0;
-    Py_XDECREF(result);
-    return ok;
+    return report_request(coord, req) && append_new(coord->answers, build_answer(coord, req));
 }
 
 bool answer(Coordinator *coord, Pending *req) {

@@ -10,20 +10,14 @@
  * This file defines the Python type. The others in this folder have the steps of a request. */
 #include "coordinator/coordinator.h"
 
-#include <structmember.h>
-
-#include "functions.h"
-
 /* ---- the interface for Python */
 
 static PyObject *coord_begin(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
     double now = count == 2 ? PyFloat_AsDouble(args[0]) : -1;
     unsigned long long wall_ms = count == 2 ? PyLong_AsUnsignedLongLong(args[1]) : 0;
     if (PyErr_Occurred()) return NULL;
-    if (count != 2 || !(now > 0)) {
-        PyErr_SetString(PyExc_ValueError, "begin() takes 2 arguments: now (> 0) and wall_ms");
-        return NULL;
-    }
+    if (count != 2 || !(now > 0))
+        return PyErr_Format(PyExc_ValueError, "begin() takes 2 arguments: now (> 0) and wall_ms");
     coord->now = now;
     coord->wall_ms = wall_ms;
     Py_RETURN_NONE;
@@ -45,8 +39,7 @@ static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
         PyObject *item =
             Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
                           messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size);
-        ok = item != NULL && PyList_Append(handover, item) == 0;
-        Py_XDECREF(item);
+        ok = append_new(handover, item);
     }
     PyObject *result = ok ? PyTuple_Pack(2, coord->answers, handover) : NULL;
     Py_XDECREF(handover);
@@ -54,11 +47,7 @@ static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
         Py_XDECREF(fresh);
         return NULL;
     }
-    while (coord->handover.first != NULL) {
-        Pending *req = coord->handover.first;
-        list_remove(&coord->handover, req);
-        free_pending(coord, req);
-    }
+    free_list(coord, &coord->handover);
     Py_SETREF(coord->answers, fresh);
     return result;
 }
@@ -80,11 +69,10 @@ static PyObject *coord_begin_chunk(Coordinator *coord, PyObject *Py_UNUSED(size)
     PyObject *now = PyObject_CallNoArgs(coord->clock);
     PyObject *wall = now == NULL ? NULL : PyObject_CallNoArgs(coord->wall);
     PyObject *const args[2] = {now, wall};
-    PyObject *result = wall == NULL ? NULL : coord_begin(coord, args, 2);
+    bool ok = wall != NULL && succeeded(coord_begin(coord, args, 2));
     Py_XDECREF(now);
     Py_XDECREF(wall);
-    Py_XDECREF(result);
-    return result == NULL ? NULL : Py_NewRef(Py_True);
+    return ok ? Py_NewRef(Py_True) : NULL;
 }
 
 static PyObject *coord_end_chunk(Coordinator *coord, PyObject *Py_UNUSED(connection)) {
@@ -101,15 +89,11 @@ static PyObject *coord_mint_latencies(Coordinator *coord, PyObject *Py_UNUSED(un
         Peer *peer = &coord->peers[i];
         if (peer->mints == 0) continue;
         uint32_t count = peer->mints < MAX_SAMPLES ? peer->mints : MAX_SAMPLES;
-        PyObject *samples = PyList_New(count), *entry = NULL;
-        for (uint32_t p = 0; samples != NULL && p < count; p++) {
-            PyObject *seconds = PyFloat_FromDouble(peer->rtt_s[p]);
-            if (seconds == NULL) Py_CLEAR(samples);
-            else PyList_SET_ITEM(samples, p, seconds);
-        }
-        if (samples != NULL) entry = Py_BuildValue("nIN", (Py_ssize_t)i, peer->mints, samples);
-        if (entry == NULL || PyList_Append(latencies, entry)) Py_CLEAR(latencies);
-        Py_XDECREF(entry);
+        PyObject *samples = PyList_New(count);
+        for (uint32_t p = 0; samples != NULL && p < count; p++)
+            set_or_clear(&samples, p, PyFloat_FromDouble(peer->rtt_s[p]));
+        PyObject *entry = Py_BuildValue("nIN", (Py_ssize_t)i, peer->mints, samples);
+        if (!append_new(latencies, entry)) Py_CLEAR(latencies);
         peer->mints = 0;
     }
     return latencies;
@@ -283,7 +267,4 @@ PyTypeObject CoordinatorType = {
     .tp_members = coord_members,
 };
 
-int add_coordinator(PyObject *module) {
-    if (!init_peer_names() || !init_request_names()) return -1;
-    return PyModule_AddType(module, &CoordinatorType);
-}
+int add_coordinator(PyObject *module) { return PyModule_AddType(module, &CoordinatorType); }

@@ -4,6 +4,7 @@
 #include "coordinator/calls.h"
 #include "coordinator/parser.h"
 #include "frames.h"
+#include "functions.h"
 #include "loop/inline_server.h"
 #include "versions/merges.h"
 #include "timing.h"
@@ -25,8 +26,8 @@ typedef struct {
     InlineConnection *conn; /* NULL if inline serving cannot use the connection */
     Buffer out;
     CallTable calls;
-    uint64_t last;    /* id of the last call; valid while `is_open` */
-    int64_t clock_ms; /* the node's current time */
+    unsigned long long last; /* id of the last call; valid while `is_open` */
+    long long clock_ms;      /* the node's current time */
     /* The node must start a mint within `start_s` seconds, and the reply counts as late after
      * `late_s` seconds. core/coordination/speculation.py computes both. */
     double start_s, late_s;
@@ -204,13 +205,7 @@ void free_routes(Coordinator *coord);
 PyObject *coord_connect(Coordinator *coord, PyObject *args);
 PyObject *coord_set_routes(Coordinator *coord, PyObject *args);
 
-/* Intern the Python names that this file uses. Returns false on error. */
-bool init_peer_names(void);
-
 /* ---- requests.c */
-
-/* Intern the Python names that this file uses. Returns false on error. */
-bool init_request_names(void);
 
 /* Return a request's weight for admission control: KEY_COST per key plus the size of the values. */
 uint64_t weight_of(const ClientRequest *request);

@@ -43,10 +43,7 @@ static uint32_t most_common(Columns *replies, uint32_t count, Row *row) {
         uint32_t equal = 0;
         uint64_t age_ms = 0;
         for (uint32_t j = i; read_replies[i].ptr != NULL && j < count; j++) {
-            if (read_replies[j].size != read_replies[i].size) continue;
-            if (j > i &&
-                memcmp(read_replies[j].ptr, read_replies[i].ptr, read_replies[i].size) != 0)
-                continue;
+            if (j > i && !are_equal(read_replies[j], read_replies[i])) continue;
             equal++;
             if (ages_ms[j] > age_ms) age_ms = ages_ms[j];
         }
@@ -63,7 +60,7 @@ static uint32_t most_common(Columns *replies, uint32_t count, Row *row) {
 static bool compare(Group *group, Columns *replies, uint32_t count, uint32_t due) {
     bool is_agreed = true;
     for (size_t i = 0; i < group->count; i++) {
-        Row *row = &group->req->rows[group->rows[i]];
+        Row *row = row_at(group, i);
         uint32_t equal = most_common(replies, count, row), quorum = group->req->quorum;
         if (equal + due < quorum) return false;
         uint64_t ttl_ms = equal < quorum ? 0 : decode_read_reply(row->value).ttl_ms;

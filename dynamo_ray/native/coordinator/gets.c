@@ -144,12 +144,6 @@ bool delay_repairs(Coordinator *coord, const Pending *req) {
     return ok;
 }
 
-static bool append_new(PyObject *list, PyObject *item) {
-    bool ok = item != NULL && PyList_Append(list, item) == 0;
-    Py_XDECREF(item);
-    return ok;
-}
-
 PyObject *coord_stale_reads(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     PyObject *keys = PyList_New(0), *ages = PyList_New(0);
     bool ok = keys != NULL && ages != NULL;

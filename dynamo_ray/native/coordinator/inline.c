@@ -46,17 +46,16 @@ static int acquire(InlineConnection *conn) {
 /* ---- requests from clients */
 
 static bool read_allowance(InlineConnection *conn) {
-    long long terms[7];
-    if (conn->allowance.is_known) return true;
+    Allowance *to = &conn->allowance;
+    if (to->is_known) return true;
     assert(!conn->server->has_callers);
     PyObject *result = PyObject_CallMethod(conn->handler, "allowance", NULL);
-    bool ok = result != NULL && PyArg_Parse(result, "(LLLLLLL)", terms, terms + 1, terms + 2,
-                                            terms + 3, terms + 4, terms + 5, terms + 6);
+    to->is_known =
+        result != NULL &&
+        PyArg_Parse(result, "(LLLLLLL)", &to->weight, &to->requests, &to->reply_bytes,
+                    &to->small_keys, &to->small_weight, &to->all_small_keys, &to->backlog_keys);
     Py_XDECREF(result);
-    if (ok)
-        conn->allowance =
-            (Allowance){true, terms[0], terms[1], terms[2], terms[3], terms[4], terms[5], terms[6]};
-    return ok;
+    return to->is_known;
 }
 
 /* Add an unanswered request without a handle to the counts (`sign` is 1), or remove it (-1). */
@@ -171,10 +170,7 @@ static bool send_answers(Coordinator *coord, bool ok) {
 /* Buffer an answer, so that those for one client share a write. */
 static bool queue_answer(Coordinator *coord, InlineConnection *client, Slice frame) {
     bool is_first = client->answers.size == 0;
-    if (!append_bytes(&client->answers, frame)) {
-        client->answers.failed = false;
-        return PyErr_NoMemory() != NULL;
-    }
+    if (!append_or_raise(&client->answers, frame.ptr, frame.size)) return false;
     if (is_first) {
         client->next_answered = coord->serving.answered;
         coord->serving.answered = client;
@@ -287,8 +283,7 @@ static bool release(PyObject *path) {
             totals_tuple(&serving.totals[1]), totals_tuple(&serving.totals[2]));
     }
     Py_DECREF(serving.handler);
-    Py_XDECREF(result);
-    return result != NULL;
+    return succeeded(result);
 }
 
 const FastPath COORDINATOR_PATH = {&CoordinatorType, wants, acquire, receive, flush, release};

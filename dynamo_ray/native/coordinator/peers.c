@@ -1,15 +1,6 @@
 /* A coordinator's connections to nodes, and the routes that say which of them own a key. */
 #include "coordinator/coordinator.h"
 
-static PyObject *send_now, *open_calls, *abort_now; /* methods of wire/connections.py */
-
-bool init_peer_names(void) {
-    open_calls = PyUnicode_InternFromString("open_calls");
-    send_now = PyUnicode_InternFromString("send_now");
-    abort_now = PyUnicode_InternFromString("abort");
-    return open_calls != NULL && send_now != NULL && abort_now != NULL;
-}
-
 bool open_peer(Coordinator *coord, Peer *peer) {
     if (peer->is_open) return true;
     if (peer->connection == NULL) return false;
@@ -24,18 +15,7 @@ bool open_peer(Coordinator *coord, Peer *peer) {
         return peer->is_open;
     }
     assert(!is_for_callers(coord));
-    PyObject *result = PyObject_CallMethodNoArgs(peer->connection, open_calls);
-    if (result == NULL) return false;
-    if (result != Py_None) {
-        unsigned long long last;
-        long long clock_ms;
-        if (PyArg_ParseTuple(result, "KL", &last, &clock_ms) && clock_ms >= 0) {
-            peer->last = last;
-            peer->clock_ms = clock_ms;
-            peer->is_open = true;
-        }
-    }
-    Py_DECREF(result);
+    peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms);
     return peer->is_open;
 }
 
@@ -49,19 +29,12 @@ bool flush_peers(Coordinator *coord) {
         if (peer->out.size == 0) continue;
         PyObject *connection = Py_NewRef(peer->connection);
         PyObject *frames = buffer_bytes(&peer->out);
-        PyObject *last = PyLong_FromUnsignedLongLong(peer->last), *rc = NULL;
         clear_buffer(&peer->out);
-        if (frames != NULL && last != NULL)
-            rc = PyObject_CallMethodObjArgs(connection, send_now, frames, last, NULL);
-        Py_XDECREF(frames);
-        Py_XDECREF(last);
-        if (rc == NULL) {
+        if (!send_calls(connection, names.send_now, frames, peer->last)) {
             PyErr_WriteUnraisable(connection);
-            rc = PyObject_CallMethodNoArgs(connection, abort_now);
+            ok &= succeeded(PyObject_CallMethodNoArgs(connection, names.abort));
         }
         Py_DECREF(connection);
-        Py_XDECREF(rc);
-        ok = ok && rc != NULL;
     }
     return ok;
 }
@@ -74,10 +47,8 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
     int is_slow = false;
     if (!PyArg_ParseTuple(args, "IOdd|Op", &pos, &connection, &start_s, &late_s, &conn, &is_slow))
         return NULL;
-    if (pos >= 1 << 16) {
-        PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
-        return NULL;
-    }
+    if (pos >= 1 << 16)
+        return PyErr_Format(PyExc_ValueError, "the connection index must be below 65536");
     if (pos >= coord->peer_count) {
         Peer *peers = PyMem_Realloc(coord->peers, (pos + 1) * sizeof(Peer));
         if (peers == NULL) return PyErr_NoMemory();
@@ -86,10 +57,9 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
         coord->peer_count = pos + 1;
     }
     Peer *peer = &coord->peers[pos];
-    if (connection != peer->connection && (peer->is_open || peer->calls.count)) {
-        PyErr_SetString(PyExc_RuntimeError, "cannot replace a connection that has calls in flight");
-        return NULL;
-    }
+    if (connection != peer->connection && (peer->is_open || peer->calls.count))
+        return PyErr_Format(PyExc_RuntimeError,
+                            "cannot replace a connection that has calls in flight");
     Py_XSETREF(peer->connection, connection == Py_None ? NULL : Py_NewRef(connection));
     Py_XSETREF(peer->conn, Py_IS_TYPE(conn, &InlineConnectionType)
                                ? (InlineConnection *)Py_NewRef(conn)
@@ -147,10 +117,9 @@ PyObject *coord_set_routes(Coordinator *coord, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
         return NULL;
-    if (coord->open.first != NULL || coord->handover.first != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "cannot change routes while requests are in flight");
-        return NULL;
-    }
+    if (coord->open.first != NULL || coord->handover.first != NULL)
+        return PyErr_Format(PyExc_RuntimeError,
+                            "cannot change routes while requests are in flight");
     size_t partitions = (size_t)PyTuple_GET_SIZE(route_ids),
            count = (size_t)PyTuple_GET_SIZE(routes);
     free_routes(coord);

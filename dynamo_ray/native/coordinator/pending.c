@@ -70,8 +70,7 @@ PyObject *messages_of(const Pending *req) {
                 Py_BuildValue("Iiy#KdO", group->route->nodes[i], kind, key->ptr,
                               (Py_ssize_t)key->size, (unsigned long long)group->messages[i].call,
                               group->messages[i].replied_at, has_reply ? reply : Py_None);
-            if (message == NULL || PyList_Append(messages, message)) Py_CLEAR(messages);
-            Py_XDECREF(message);
+            if (!append_new(messages, message)) Py_CLEAR(messages);
         }
     }
     return messages;

@@ -1,13 +1,6 @@
 /* Starts a client's request: groups its keys by route, in order of first appearance. */
 #include "coordinator/coordinator.h"
 
-static PyObject *deadline; /* attribute of the caller's handle */
-
-bool init_request_names(void) {
-    deadline = PyUnicode_InternFromString("deadline");
-    return deadline != NULL;
-}
-
 /* Map a key's MD5 digest to its partition: floor(digest / 2^128 * number of partitions). */
 static uint32_t partition_of(const Coordinator *coord, const uint8_t digest[16]) {
     uint64_t carry = 0;
@@ -123,7 +116,7 @@ static void move_slice(Slice *slice, const uint8_t *from, const uint8_t *to) {
 bool copy_payload(Pending *req, Slice payload) {
     req->source = to_bytes(payload);
     if (req->source == NULL) return false;
-    req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
+    req->payload = slice_of(req->source);
     for (size_t i = 0; i < req->count; i++) {
         move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
         if (!is_put(req)) continue;
@@ -137,7 +130,7 @@ bool copy_payload(Pending *req, Slice payload) {
 /* Send a request's first messages. `handle` is the caller's handle, which is returned with the
  * answer. Returns false with an exception set if `handle.deadline` is not a number. */
 static bool start(Coordinator *coord, Pending *req, PyObject *handle, PyObject *source) {
-    PyObject *until = PyObject_GetAttr(handle, deadline);
+    PyObject *until = PyObject_GetAttr(handle, names.deadline);
     req->deadline = until == NULL ? -1 : PyFloat_AsDouble(until);
     Py_XDECREF(until);
     if (PyErr_Occurred()) {
@@ -165,10 +158,7 @@ PyObject *coord_submit(Coordinator *coord, PyObject *args) {
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
     PyObject *result = PyLong_FromUnsignedLongLong(req->weight);
     if (result == NULL) PyMem_Free(req);
-    if (result == NULL || !start(coord, req, handle, columns)) {
-        Py_XDECREF(result);
-        return NULL;
-    }
+    else if (!start(coord, req, handle, columns)) Py_CLEAR(result);
     return result;
 }
 
@@ -195,10 +185,8 @@ static int submit_frame(Coordinator *coord, PyObject *admit, PyObject *source, S
 
 /* submit_frames(admit, chunk): stops at a non-simple request, or if `admit` returns None. */
 PyObject *coord_submit_frames(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
-    if (count != 2 || !PyBytes_CheckExact(args[1])) {
-        PyErr_SetString(PyExc_TypeError, "submit_frames() takes a callable and a bytes object");
-        return NULL;
-    }
+    if (count != 2 || !PyBytes_CheckExact(args[1]))
+        return PyErr_Format(PyExc_TypeError, "submit_frames() takes a callable and a bytes object");
     const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(args[1]), *pos = begin;
     const uint8_t *end = pos + PyBytes_GET_SIZE(args[1]);
     Slice payload;
@@ -212,14 +200,12 @@ PyObject *coord_submit_frames(Coordinator *coord, PyObject *const *args, Py_ssiz
 
 /* submit_payload(admit, payload): the caller must have verified the frame's checksum. */
 PyObject *coord_submit_payload(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
-    if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "submit_payload() takes 2 arguments: admit and payload");
-        return NULL;
-    }
+    if (count != 2)
+        return PyErr_Format(PyExc_TypeError,
+                            "submit_payload() takes 2 arguments: admit and payload");
     PyObject *copy = PyBytes_FromObject(args[1]);
     if (copy == NULL) return NULL;
-    Slice payload = slice_of(copy);
-    int rc = submit_frame(coord, args[0], copy, payload);
+    int rc = submit_frame(coord, args[0], copy, slice_of(copy));
     Py_DECREF(copy);
     return rc < 0 ? NULL : PyBool_FromLong(rc);
 }

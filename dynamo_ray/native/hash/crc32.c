@@ -2,6 +2,7 @@
 #include "hash/hashes.h"
 #include "functions.h"
 
+enum { CHUNK = 16, MIN_FOLD = 64 };
 static uint32_t table[8][256];
 
 static bool can_fold(void), can_fold_wide(void), use_wide;
@@ -25,7 +26,6 @@ void crc32_init(void) {
 #include <immintrin.h>
 
 #define TARGET_CLMUL __attribute__((target("pclmul,sse4.1")))
-enum { CHUNK = 16, MIN_FOLD = 64 };
 
 TARGET_CLMUL static inline __m128i fold_step(__m128i before, __m128i keys, __m128i next) {
     __m128i low = _mm_clmulepi64_si128(before, keys, 0x00);
@@ -71,10 +71,7 @@ static bool can_fold(void) {
     return __builtin_cpu_supports("pclmul") && __builtin_cpu_supports("sse4.1");
 }
 #else
-enum { CHUNK = 16, MIN_FOLD = 64 };
-static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
-    (void)pos;
-    (void)size;
+static uint32_t fold(uint32_t crc, const uint8_t *Py_UNUSED(pos), size_t Py_UNUSED(size)) {
     return crc;
 }
 static bool can_fold(void) { return false; }

@@ -51,10 +51,11 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     if (is_last) v[14] = ~v[14];
     /* The rounds are unrolled so that each word index is a compile-time constant. */
     /* clang-format off */
-#define TWELVE_TIMES(F) F(0); F(1); F(2); F(3); F(4); F(5); F(6); F(7); F(8); F(9); F(10); F(11)
+#define TWELVE_ROUNDS(F) ROUND(F, 0); ROUND(F, 1); ROUND(F, 2); ROUND(F, 3); ROUND(F, 4); \
+    ROUND(F, 5); ROUND(F, 6); ROUND(F, 7); ROUND(F, 8); ROUND(F, 9); ROUND(F, 10); ROUND(F, 11)
 /* clang-format on */
 #define WORD(round, i) m[SIGMA[(round) % 10][i]]
-#define ROUND(r)                                                 \
+#define ROUND(mix, r)                                            \
     mix(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));    \
     mix(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));    \
     mix(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));   \
@@ -63,7 +64,7 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     mix(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11)); \
     mix(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));  \
     mix(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    TWELVE_TIMES(ROUND);
+    TWELVE_ROUNDS(mix);
     for (int i = 0; i < 8; i++) state[i] ^= v[i] ^ v[i + 8];
 }
 
@@ -144,16 +145,7 @@ TARGET_X4 static void finish_x4(uint8_t out[HASH_LANES][16], const uint64_t stat
     for (int lane = 0; lane < HASH_LANES; lane++) digests[0][lane] = IV[4] ^ (hashed + size[lane]);
     memcpy(&v[12], digests[0], sizeof v[12]);
     v[14] = _mm256_set1_epi64x((long long)~IV[6]);
-#define ROUND_X4(r)                                                 \
-    mix_x4(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));    \
-    mix_x4(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));    \
-    mix_x4(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));   \
-    mix_x4(&v[3], &v[7], &v[11], &v[15], WORD(r, 6), WORD(r, 7));   \
-    mix_x4(&v[0], &v[5], &v[10], &v[15], WORD(r, 8), WORD(r, 9));   \
-    mix_x4(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11)); \
-    mix_x4(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));  \
-    mix_x4(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    TWELVE_TIMES(ROUND_X4);
+    TWELVE_ROUNDS(mix_x4);
     for (int i = 0; i < 2; i++) {
         U64x4 digest = _mm256_xor_si256(_mm256_set1_epi64x((long long)state[i]),
                                         _mm256_xor_si256(v[i], v[i + 8]));
@@ -186,19 +178,14 @@ static bool hash_x4(uint8_t out[HASH_LANES][16], const MacKey *mac, const Messag
     finish_x4(out, state, hashed, (const uint8_t (*)[BLOCK])blocks, sizes);
     return true;
 }
-#else
-static bool hash_x4(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages) {
-    (void)out;
-    (void)mac;
-    (void)messages;
-    return false;
-}
 #endif
 
 void blake2b_16_each(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages,
                      size_t count) {
     assert(count <= HASH_LANES);
+#if defined(__x86_64__)
     if (count == HASH_LANES && hash_x4(out, mac, messages)) return;
+#endif
     for (size_t i = 0; i < count; i++) blake2b_16(out[i], mac, messages[i].pieces, MAX_PIECES);
 }
 
@@ -219,31 +206,34 @@ static const uint32_t SINES[64] = {
 static const uint8_t SHIFTS[4][4] = {
     {7, 12, 17, 22}, {5, 9, 14, 20}, {4, 11, 16, 23}, {6, 10, 15, 21}};
 
+#define ROTL32(words, bits) ((words) << (bits) | (words) >> (32 - (bits)))
+/* The steps are unrolled so that word indexes and rotations are compile-time constants. */
+#define STEP(i, mixed, word)                     \
+    f = (mixed) + a + SINES[i] + m[(word) % 16]; \
+    a = d;                                       \
+    d = c;                                       \
+    c = b;                                       \
+    b += ROTL32(f, SHIFTS[(i) / 16][(i) % 4])
+#define STEP4(i, mixed, word, by)            \
+    STEP(i, mixed, word);                    \
+    STEP((i) + 1, mixed, (word) + (by));     \
+    STEP((i) + 2, mixed, (word) + 2 * (by)); \
+    STEP((i) + 3, mixed, (word) + 3 * (by))
+#define STEP16(i, mixed, word, by)                \
+    STEP4(i, mixed, word, by);                    \
+    STEP4((i) + 4, mixed, (word) + 4 * (by), by); \
+    STEP4((i) + 8, mixed, (word) + 8 * (by), by); \
+    STEP4((i) + 12, mixed, (word) + 12 * (by), by)
+#define ALL_STEPS()                      \
+    STEP16(0, d ^ (b & (c ^ d)), 0, 1);  \
+    STEP16(16, c ^ (d & (b ^ c)), 1, 5); \
+    STEP16(32, b ^ c ^ d, 5, 3);         \
+    STEP16(48, c ^ (b | ~d), 0, 7)
+
 static void md5_block(uint32_t state[4], const uint8_t *block) {
-    uint32_t m[16], a = state[0], b = state[1], c = state[2], d = state[3];
+    uint32_t m[16], a = state[0], b = state[1], c = state[2], d = state[3], f;
     for (int i = 0; i < 16; i++) m[i] = read_le32(block + 4 * i);
-    for (int i = 0; i < 64; i++) {
-        uint32_t f;
-        int word;
-        if (i < 16) {
-            f = d ^ (b & (c ^ d));
-            word = i;
-        } else if (i < 32) {
-            f = c ^ (d & (b ^ c));
-            word = (5 * i + 1) % 16;
-        } else if (i < 48) {
-            f = b ^ c ^ d;
-            word = (3 * i + 5) % 16;
-        } else {
-            f = c ^ (b | ~d);
-            word = 7 * i % 16;
-        }
-        f += a + SINES[i] + m[word];
-        a = d;
-        d = c;
-        c = b;
-        b += f << SHIFTS[i / 16][i % 4] | f >> (32 - SHIFTS[i / 16][i % 4]);
-    }
+    ALL_STEPS();
     state[0] += a;
     state[1] += b;
     state[2] += c;
@@ -269,7 +259,6 @@ void md5_16(uint8_t out[16], const uint8_t *pos, size_t size) {
 typedef uint32_t U32x8 __attribute__((vector_size(4 * MD5_LANES)));
 
 #define TARGET_X8 __attribute__((target("avx2")))
-#define ROTL32(words, bits) ((words) << (bits) | (words) >> (32 - (bits)))
 
 TARGET_X8 static void md5_x8(uint8_t out[MD5_LANES][16], const uint8_t blocks[MD5_LANES][64]) {
     const U32x8 start[4] = {(U32x8){0} + 0x67452301u, (U32x8){0} + 0xEFCDAB89u,
@@ -279,27 +268,7 @@ TARGET_X8 static void md5_x8(uint8_t out[MD5_LANES][16], const uint8_t blocks[MD
     for (int lane = 0; lane < MD5_LANES; lane++)
         for (int i = 0; i < 16; i++) words[i][lane] = read_le32(blocks[lane] + 4 * i);
     memcpy(m, words, sizeof m);
-/* The steps are unrolled so that word indexes and rotations are compile-time constants. */
-#define STEP(i, mixed, word)                     \
-    f = (mixed) + a + SINES[i] + m[(word) % 16]; \
-    a = d;                                       \
-    d = c;                                       \
-    c = b;                                       \
-    b += ROTL32(f, SHIFTS[(i) / 16][(i) % 4])
-#define STEP4(i, mixed, word, by)            \
-    STEP(i, mixed, word);                    \
-    STEP((i) + 1, mixed, (word) + (by));     \
-    STEP((i) + 2, mixed, (word) + 2 * (by)); \
-    STEP((i) + 3, mixed, (word) + 3 * (by))
-#define STEP16(i, mixed, word, by)                \
-    STEP4(i, mixed, word, by);                    \
-    STEP4((i) + 4, mixed, (word) + 4 * (by), by); \
-    STEP4((i) + 8, mixed, (word) + 8 * (by), by); \
-    STEP4((i) + 12, mixed, (word) + 12 * (by), by)
-    STEP16(0, d ^ (b & (c ^ d)), 0, 1);
-    STEP16(16, c ^ (d & (b ^ c)), 1, 5);
-    STEP16(32, b ^ c ^ d, 5, 3);
-    STEP16(48, c ^ (b | ~d), 0, 7);
+    ALL_STEPS();
     const U32x8 state[4] = {start[0] + a, start[1] + b, start[2] + c, start[3] + d};
     memcpy(digests, state, sizeof digests);
     for (int lane = 0; lane < MD5_LANES; lane++)

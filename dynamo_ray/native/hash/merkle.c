@@ -37,8 +37,7 @@ PyObject *find_stale(PyObject *Py_UNUSED(module), PyObject *args) {
         uint32_t bucket = crc32_update(0, key.ptr, key.size) % BUCKETS;
         if (((const uint8_t *)flags.buf)[bucket]) {
             PyObject *pair = Py_BuildValue("Iy#", bucket, key.ptr, (Py_ssize_t)key.size);
-            if (pair == NULL || PyList_Append(found, pair)) Py_CLEAR(found);
-            Py_XDECREF(pair);
+            if (!append_new(found, pair)) Py_CLEAR(found);
         }
     }
     PyBuffer_Release(&flags);
@@ -62,11 +61,8 @@ PyObject *entries(PyObject *Py_UNUSED(module), PyObject *args) {
         read_state(block, &state);
         size_t size = state_size(&state);
         if (!is_simple(state.head, size) || size > LONG_BYTES) break;
-        uint8_t *entry = reserve(&out, 4 + key_size + HASH_SIZE);
-        if (entry == NULL) {
-            PyErr_NoMemory();
-            break;
-        }
+        uint8_t *entry = reserve_or_raise(&out, 4 + key_size + HASH_SIZE);
+        if (entry == NULL) break;
         write_u32(entry, (uint32_t)key_size);
         memcpy(entry + 4, PyBytes_AS_STRING(key), key_size);
         state_digest(entry + 4 + key_size, &state);

@@ -51,10 +51,8 @@ PyObject *mark_stale(PyObject *Py_UNUSED(module), PyObject *args) {
     if (!PyArg_ParseTuple(args, "O!O!", &PyDict_Type, &stale, &PyList_Type, &marks)) return NULL;
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(marks); i++) {
         PyObject *columns = PyList_GET_ITEM(marks, i);
-        if (!PyTuple_Check(columns) || PyTuple_GET_SIZE(columns) != 2) {
-            PyErr_SetString(PyExc_TypeError, "each change must be a tuple (partitions, keys)");
-            return NULL;
-        }
+        if (!PyTuple_Check(columns) || PyTuple_GET_SIZE(columns) != 2)
+            return PyErr_Format(PyExc_TypeError, "each change must be a tuple (partitions, keys)");
         const Changes *changes = column_changes(PyTuple_GET_ITEM(columns, 0), PARTITIONS);
         if (changes != NULL && column_changes(PyTuple_GET_ITEM(columns, 1), KEYS) == changes) {
             ok = mark_changes(stale, changes);

@@ -157,8 +157,7 @@ static int64_t size_of_column(PyObject *column) {
 
 static Slice state_at(const Source *src, size_t row) {
     if (src->changes != NULL) return change_record(src->changes, row);
-    PyObject *state = PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row);
-    return slice_of(state);
+    return slice_of(PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row));
 }
 
 /* Return the frame's kind, which says whether any state is a delta (core/versions/deltas.py). */

@@ -106,13 +106,9 @@ static PyObject *pop_older(const Loader *loader, PyObject *key) {
     return state;
 }
 
-/* Store a state in the table. `*before` receives the replaced block, which the caller frees. */
+/* Store a state in the table. `before` is as for `put_block`. */
 static int put(Table *table, Slice key, Slice state, Block **before) {
-    Block *block = new_block(key, state, NULL);
-    if (block == NULL) return -1;
-    if (put_block(table, hash_key(key), block, before)) return 0;
-    free_block(block);
-    return -1;
+    return put_block(table, hash_key(key), new_block(key, state, NULL), before) ? 0 : -1;
 }
 
 /* After storing a record, drop the key's hints and report the state that the record replaced. */
@@ -169,15 +165,6 @@ static int replay_frame(const Loader *loader, const LogFrame *frame, bool is_cov
         if ((is_covered ? track_covered : apply)(loader, partition, key, state)) return -1;
     }
     return 0;
-}
-
-static bool are_tables(PyObject *maps) {
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
-        if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
-            PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
-            return false;
-        }
-    return true;
 }
 
 PyObject *replay(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -239,12 +226,9 @@ PyObject *fill(PyObject *Py_UNUSED(module), PyObject *args) {
     for (uint64_t row = 0; row < rows && valid; row++)
         valid = read_le32(pos[0] + 4 * row) == partition;
     int failed = 0;
-    for (uint64_t row = 0; row < rows && valid && !failed; row++) {
-        Block *before = NULL;
-        failed = put((Table *)table, slice_at(pos[1], pos[2], row), slice_at(pos[3], pos[4], row),
-                     &before);
-        if (before != NULL) free_block(before);
-    }
+    for (uint64_t row = 0; row < rows && valid && !failed; row++)
+        failed =
+            put((Table *)table, slice_at(pos[1], pos[2], row), slice_at(pos[3], pos[4], row), NULL);
     for (int i = 0; i < 5; i++) PyBuffer_Release(&columns[i]);
     return failed ? NULL : PyBool_FromLong(valid);
 }

@@ -1,7 +1,6 @@
 #include "loop/cipher.h"
 
 #include <limits.h>
-#include <structmember.h>
 
 #include "functions.h"
 #include "loop/openssl.h"

@@ -1,6 +1,5 @@
 #include "loop/inline_server.h"
 
-#include <structmember.h>
 #include <time.h>
 
 #include "frames.h"
@@ -88,8 +87,7 @@ static bool pass_to_python(InlineConnection *conn, Slice input) {
     assert(conn->server->held_count == 0 && !conn->sock.is_active); /* all has been returned */
     PyObject *result = PyObject_CallMethod(conn->connection, "data_received", "y#", input.ptr,
                                            (Py_ssize_t)input.size);
-    Py_XDECREF(result);
-    return result != NULL;
+    return succeeded(result);
 }
 
 static bool pass_buffer(InlineConnection *conn, Buffer *input) {
@@ -193,11 +191,9 @@ static PyObject *conn_bind(InlineConnection *conn, PyObject *args) {
 /* receive(chunk): the counterpart of poller.c for event loops without real sockets. */
 static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
     InlineServer *server = conn->server;
-    if (!PyBytes_CheckExact(chunk) || server->is_busy) {
-        PyErr_SetString(PyExc_TypeError, "receive() takes bytes, and must not be called again "
-                                         "before it has returned");
-        return NULL;
-    }
+    if (!PyBytes_CheckExact(chunk) || server->is_busy)
+        return PyErr_Format(PyExc_TypeError, "receive() takes bytes, and must not be called again "
+                                             "before it has returned");
     Slice bytes = slice_of(chunk);
     server->is_busy = true;
     bool ok = server_receive(conn, bytes) && server_flush(server);

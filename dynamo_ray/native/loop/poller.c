@@ -38,8 +38,7 @@ static bool report_error(Poller *poller, PyObject *connection) {
     Py_XDECREF(type);
     Py_XDECREF(value);
     Py_XDECREF(trace);
-    Py_XDECREF(result);
-    return result != NULL;
+    return succeeded(result);
 }
 
 /* Return the number of bytes at the start of `input` that are whole frames. */
@@ -109,9 +108,7 @@ static bool handle_event(Poller *poller, const struct epoll_event *event, PyObje
     if (rc == 0) {
         int mask = (event->events & ~(uint32_t)EPOLLOUT ? EVENT_READ : 0) |
                    (event->events & ~(uint32_t)EPOLLIN ? EVENT_WRITE : 0);
-        PyObject *pair = Py_BuildValue("Oi", fd, mask);
-        rc = pair == NULL ? -1 : PyList_Append(ready, pair);
-        Py_XDECREF(pair);
+        if (!append_new(ready, Py_BuildValue("Oi", fd, mask))) rc = -1;
     }
     Py_XDECREF(fd);
     return rc >= 0;

@@ -8,19 +8,16 @@
 #endif
 
 bool borrow_socket(BorrowedSocket *sock, PyObject *terms) {
-    unsigned long long last;
-    long long remote_ms;
     PyObject *cipher;
     if (!PyTuple_Check(terms)) {
         PyErr_SetString(PyExc_TypeError,
                         "the socket must be the tuple that Connection.lend returns");
         return false;
     }
-    if (!PyArg_ParseTuple(terms, "iKLdO", &sock->fd, &last, &remote_ms, &sock->heard_at, &cipher))
+    if (!PyArg_ParseTuple(terms, "iKLdO", &sock->fd, &sock->last, &sock->remote_ms, &sock->heard_at,
+                          &cipher))
         return false;
     Py_XSETREF(sock->cipher, cipher == Py_None ? NULL : Py_NewRef(cipher));
-    sock->last = last;
-    sock->remote_ms = remote_ms;
     sock->chunks = 0;
     sock->is_active = true;
     return true;
@@ -31,12 +28,11 @@ bool return_socket(BorrowedSocket *sock, PyObject *connection) {
     sock->unsent = (Buffer){NULL, 0, 0, false};
     sock->is_active = false;
     const char *bytes = unsent.size ? (const char *)unsent.ptr : "";
-    PyObject *result = PyObject_CallMethod(
-        connection, "take_back", "KKdy#", (unsigned long long)sock->last,
-        (unsigned long long)sock->chunks, sock->arrived_at, bytes, (Py_ssize_t)unsent.size);
+    PyObject *result = PyObject_CallMethod(connection, "take_back", "KKdy#", sock->last,
+                                           (unsigned long long)sock->chunks, sock->arrived_at,
+                                           bytes, (Py_ssize_t)unsent.size);
     PyMem_Free(unsent.ptr);
-    Py_XDECREF(result);
-    return result != NULL;
+    return succeeded(result);
 }
 
 void free_socket(BorrowedSocket *sock) {

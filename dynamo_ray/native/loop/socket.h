@@ -9,10 +9,10 @@
 typedef struct {
     char is_active;
     int fd;
-    PyObject *write;   /* if not NULL, replaces the socket; returns how many bytes it accepted */
-    PyObject *cipher;  /* NULL without TLS */
-    uint64_t last;     /* the id of the last call */
-    int64_t remote_ms; /* the other side's monotonic time at the local time `heard_at` */
+    PyObject *write;  /* if not NULL, replaces the socket; returns how many bytes it accepted */
+    PyObject *cipher; /* NULL without TLS */
+    unsigned long long last; /* the id of the last call */
+    long long remote_ms;     /* the other side's monotonic time at the local time `heard_at` */
     double heard_at;
     uint64_t chunks; /* the number of reads while it is borrowed */
     double arrived_at;
@@ -38,4 +38,25 @@ bool send_on_socket(BorrowedSocket *sock, Slice bytes);
 
 static inline uint64_t remote_now_ms(const BorrowedSocket *sock, double now) {
     return (uint64_t)(sock->remote_ms + (int64_t)((now - sock->heard_at) * 1000));
+}
+
+/* ---- calls on a connection whose socket is not borrowed */
+
+/* Get the last call id and the remote time. False if the connection cannot send, or on error. */
+static inline bool open_calls(PyObject *connection, PyObject *method, unsigned long long *last,
+                              long long *clock_ms) {
+    PyObject *result = PyObject_CallMethodNoArgs(connection, method);
+    bool ok = result != NULL && result != Py_None && PyArg_ParseTuple(result, "KL", last, clock_ms);
+    Py_XDECREF(result);
+    return ok && *clock_ms >= 0;
+}
+
+/* Send encoded calls, up to the id `last`. Consumes `frames`. Returns false on error. */
+static inline bool send_calls(PyObject *connection, PyObject *method, PyObject *frames,
+                              uint64_t last) {
+    PyObject *id = frames == NULL ? NULL : PyLong_FromUnsignedLongLong(last);
+    bool ok = id && succeeded(PyObject_CallMethodObjArgs(connection, method, frames, id, NULL));
+    Py_XDECREF(frames);
+    Py_XDECREF(id);
+    return ok;
 }

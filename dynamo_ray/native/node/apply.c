@@ -77,11 +77,7 @@ static int remember_put(Node *node, const Row *row, const Version *removed) {
     if (reserve_or_raise(&changes->put_ids, PUT_ID_SIZE) == NULL) return -1;
     copy_dot(dot, removed);
     Block *block = new_block(id.bytes, (Slice){dot, DOT_SIZE}, NULL);
-    if (block == NULL) return -1;
-    if (!add_block(node->young, id, block)) {
-        free_block(block);
-        return -1;
-    }
+    if (block == NULL || !add_block(node->young, id, block)) return -1;
     append_bytes(&changes->put_ids, id.bytes);
     change->removed_count++;
     return 1;
@@ -111,12 +107,8 @@ static bool store_state(Node *node, const Row *row, Block **entry, Slice state, 
     Block *block = new_block(row->key, state, object), *before = NULL;
     if (block == NULL) return false;
     size_t content = table->content;
-    if (entry != NULL) {
-        before = replace_block(table, entry, block);
-    } else if (!add_block(table, row_key(row), block)) {
-        free_block(block);
-        return false;
-    }
+    if (entry != NULL) before = replace_block(table, entry, block);
+    else if (!add_block(table, row_key(row), block)) return false;
     append_bytes(&changes->keys, row->key);
     append_bytes(&changes->records, record);
     if (logs_delta) logged[0] = DELTA_RECORD;

@@ -1,7 +1,5 @@
 #include "node/changes.h"
 
-#include <structmember.h>
-
 #include "table/column.h"
 
 Changes *new_changes(void) { return (Changes *)PyType_GenericAlloc(&ChangesType, 0); }
@@ -76,11 +74,8 @@ static PyObject *build_item(const Changes *changes, ChangeField field, size_t ro
 static PyObject *build_list(PyObject *owner, int field) {
     const Changes *changes = (const Changes *)owner;
     PyObject *list = PyList_New((Py_ssize_t)changes->count);
-    for (size_t row = 0; list != NULL && row < changes->count; row++) {
-        PyObject *item = build_item(changes, (ChangeField)field, row);
-        if (item == NULL) Py_CLEAR(list);
-        else PyList_SET_ITEM(list, (Py_ssize_t)row, item);
-    }
+    for (size_t row = 0; list != NULL && row < changes->count; row++)
+        set_or_clear(&list, row, build_item(changes, (ChangeField)field, row));
     return list;
 }
 
@@ -96,10 +91,6 @@ static PyObject *changes_column(PyObject *changes, void *field) {
                       build_list);
 }
 
-static PyObject *changes_size(Changes *changes, void *Py_UNUSED(unused)) {
-    return PyLong_FromSize_t(changes->records.size);
-}
-
 static PyObject *changes_hinted(Changes *changes, void *Py_UNUSED(unused)) {
     PyObject *list = PyList_New((Py_ssize_t)hinted_count(changes));
     for (size_t i = 0; list != NULL && i < hinted_count(changes); i++) {
@@ -108,8 +99,7 @@ static PyObject *changes_hinted(Changes *changes, void *Py_UNUSED(unused)) {
         PyObject *item = Py_BuildValue("y#y#In", copy->owner, (Py_ssize_t)NODE_ID_SIZE, key.ptr,
                                        (Py_ssize_t)key.size, changes->rows[copy->row].partition,
                                        (Py_ssize_t)copy->size);
-        if (item == NULL) Py_CLEAR(list);
-        else PyList_SET_ITEM(list, (Py_ssize_t)i, item);
+        set_or_clear(&list, i, item);
     }
     return list;
 }
@@ -129,6 +119,8 @@ static void changes_dealloc(Changes *changes) {
 static PyMemberDef changes_members[] = {
     {"growth", T_LONGLONG, offsetof(Changes, growth), READONLY,
      "The net change in the size of the stored keys and states, in bytes."},
+    {"size", T_PYSSIZET, offsetof(Changes, records.size), READONLY,
+     "The size of the log records in bytes."},
     {NULL, 0, 0, 0, NULL},
 };
 
@@ -142,7 +134,6 @@ static PyGetSetDef changes_attributes[] = {
     {"hints", changes_column, NULL, "The owners in each key's new hints.", (void *)HINTS},
     {"hinted", (getter)changes_hinted, NULL, "(owner, key, partition, size) of hinted copies.",
      NULL},
-    {"size", (getter)changes_size, NULL, "The size of the log records in bytes.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 

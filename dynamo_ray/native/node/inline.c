@@ -32,24 +32,16 @@ static int acquire(InlineConnection *conn) {
 /* Borrow the log unless it is borrowed already. Returns 1, 0 if refused, or -1 on error. */
 static int borrow_log(NodeServing *serving) {
     BorrowedLog *log = &serving->log;
-    unsigned long long segment, size, position, max_size, max_changes;
-    PyObject *file;
     if (log->terms != NULL) return 1;
     PyObject *terms = PyObject_CallMethod(serving->handler, "lend_log", NULL);
     if (terms == NULL) return -1;
-    if (terms == Py_None ||
-        !PyArg_Parse(terms, "(iOIKKKKKn)", &log->fd, &file, &log->seed, &segment, &size, &position,
-                     &max_size, &max_changes, &log->max_frame)) {
+    if (terms == Py_None || !PyArg_Parse(terms, "(iOIKKKKKn)", &log->fd, &log->file, &log->seed,
+                                         &log->segment, &log->size, &log->position, &log->max_size,
+                                         &log->max_changes, &log->max_frame)) {
         Py_DECREF(terms);
         return PyErr_Occurred() ? -1 : 0;
     }
     log->terms = terms;
-    log->file = file;
-    log->segment = segment;
-    log->size = size;
-    log->position = position;
-    log->max_size = max_size;
-    log->max_changes = max_changes;
     return 1;
 }
 
@@ -156,12 +148,11 @@ static bool release(PyObject *path) {
     bool has_logged = serving.logged != NULL && serving.logged->count;
     PyObject *result = Py_NewRef(Py_None);
     if (serving.log.terms != NULL)
-        Py_SETREF(result, PyObject_CallMethod(serving.handler, "take_back_log", "OKKKO",
-                                              has_logged ? (PyObject *)serving.logged : Py_None,
-                                              (unsigned long long)serving.logged_bytes,
-                                              (unsigned long long)serving.log.size,
-                                              (unsigned long long)serving.log.position,
-                                              serving.log.is_torn ? Py_True : Py_False));
+        Py_SETREF(result,
+                  PyObject_CallMethod(serving.handler, "take_back_log", "OKKKO",
+                                      has_logged ? (PyObject *)serving.logged : Py_None,
+                                      serving.logged_bytes, serving.log.size, serving.log.position,
+                                      serving.log.is_torn ? Py_True : Py_False));
     if (result != NULL)
         Py_SETREF(result,
                   PyObject_CallMethod(serving.handler, "take_back", "dOd", serving.longest_s,
@@ -170,8 +161,7 @@ static bool release(PyObject *path) {
     else undo_batch(node);                     /* the maps must not keep unlogged changes */
     assert(result == NULL || !node->in_batch); /* the state machine has learnt of every change */
     clear_node_serving(&serving);
-    Py_XDECREF(result);
-    return result != NULL;
+    return succeeded(result);
 }
 
 void clear_node_serving(NodeServing *serving) {

@@ -7,8 +7,6 @@
  * (table/table.h) and dicts. A request that needs the slow path leaves them unchanged. */
 #include "node/node.h"
 
-#include <structmember.h>
-
 #include "table/column.h"
 #include "functions.h"
 
@@ -145,13 +143,11 @@ static PyObject *node_begin(Node *node, PyObject *args) {
         return NULL;
     bool valid = (prefix_size == 0 || prefix_size == PREFIX_SIZE) && PyAnySet_Check(owned) &&
                  PyAnySet_Check(doubted) && PyTuple_GET_SIZE(epochs) == PyList_GET_SIZE(node->maps);
-    if (!valid) {
-        PyErr_SetString(
+    if (!valid)
+        return PyErr_Format(
             PyExc_ValueError,
             "begin() needs an empty or 22-byte writer prefix, sets of owned and doubted "
             "partitions, and one epoch per partition");
-        return NULL;
-    }
     clear_batch(node);
     if (PyObject_GetBuffer(last_key_epoch, &node->last_key_epoch, PyBUF_WRITABLE)) return NULL;
     if (node->last_key_epoch.len != sizeof(uint64_t)) {
@@ -178,10 +174,8 @@ static PyObject *node_begin(Node *node, PyObject *args) {
 }
 
 static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
-    if (!node->in_batch) {
-        PyErr_SetString(PyExc_RuntimeError, "end() was called without begin()");
-        return NULL;
-    }
+    if (!node->in_batch)
+        return PyErr_Format(PyExc_RuntimeError, "end() was called without begin()");
     PyObject *read_keys = node->read_keys == NULL
                               ? PyList_New(0)
                               : new_column((PyObject *)node->read_keys, 0,
@@ -197,11 +191,9 @@ static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
 
 static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize_t count) {
     uint64_t counts[3] = {0, 0, 0};
-    if (count != 2 || !PyBytes_CheckExact(args[0])) {
-        PyErr_SetString(PyExc_TypeError,
-                        "record_latency() takes the reply frames as bytes, and seconds");
-        return NULL;
-    }
+    if (count != 2 || !PyBytes_CheckExact(args[0]))
+        return PyErr_Format(PyExc_TypeError,
+                            "record_latency() takes the reply frames as bytes, and seconds");
     double seconds = PyFloat_AsDouble(args[1]);
     if (PyErr_Occurred()) return NULL;
     const uint8_t *pos = slice_of(args[0]).ptr, *end = pos + PyBytes_GET_SIZE(args[0]);
@@ -233,11 +225,7 @@ static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     if (!PyArg_ParseTuple(args, "O!OKKKK", &PyList_Type, &maps, &results, &limits->max_mint_ms,
                           &limits->batch_bytes, &limits->siblings, &limits->sibling_bytes))
         return -1;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
-        if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
-            PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
-            return -1;
-        }
+    if (!are_tables(maps)) return -1;
     Py_XSETREF(node->maps, Py_NewRef(maps));
     Py_XSETREF(node->results, Py_NewRef(results));
     return 0;

@@ -33,8 +33,8 @@ typedef struct {
     int fd;
     PyObject *file; /* keeps `fd` open; if `fd` is -1, a function that appends instead */
     unsigned int seed;
-    uint64_t segment, size, position;
-    uint64_t max_size, max_changes; /* inline serving ends once it has reached one of these */
+    unsigned long long segment, size, position;
+    unsigned long long max_size, max_changes; /* reaching either ends inline serving */
     Py_ssize_t max_frame;
     bool is_torn; /* part of a frame may follow `size` */
 } BorrowedLog;
@@ -44,7 +44,7 @@ typedef struct {
     bool may_reply;    /* no earlier change waits for the log */
     BorrowedLog log;
     Changes *logged; /* the keys of all changes that the inline server has logged, or NULL */
-    uint64_t logged_bytes;
+    unsigned long long logged_bytes;
     double longest_s;   /* the longest time that one chunk took */
     PyObject *deferred; /* the connection whose batch Python must finish, or NULL */
     double deferred_at;
@@ -110,9 +110,7 @@ static inline size_t begin_reply(Buffer *buffer, size_t fields, const Request *r
 }
 
 static inline bool end_reply(Buffer *buffer, size_t start) {
-    if (end_frame(buffer, start)) return true;
-    PyErr_NoMemory();
-    return false;
+    return end_frame(buffer, start) || PyErr_NoMemory() != NULL;
 }
 
 /* ---- node.c */

@@ -33,14 +33,10 @@ static void put_state(Buffer *buffer, const StateView *view) {
 /* Record the call id of the request whose reply was just appended to `node->reads`, and the first
  * `count` of its keys, for whose changes the reply must wait. */
 bool record_read(Node *node, const Request *request, size_t count) {
+    if (node->read_keys == NULL)
+        node->read_keys = (ReadBatch *)PyType_GenericAlloc(&ReadBatchType, 0);
     ReadBatch *batch = node->read_keys;
-    if (batch == NULL) {
-        batch = node->read_keys = PyObject_New(ReadBatch, &ReadBatchType);
-        if (batch == NULL) return false;
-        batch->requests = NULL;
-        batch->count = batch->cap = 0;
-        batch->keys = (Buffer){NULL, 0, 0, false};
-    }
+    if (batch == NULL) return false;
     if (batch->count == batch->cap) {
         size_t cap = 2 * batch->cap + 4;
         ReadRequest *grown = PyMem_Realloc(batch->requests, cap * sizeof(ReadRequest));
@@ -68,27 +64,21 @@ static PyObject *next_keys(const uint8_t **pos, size_t count) {
     PyObject *keys = PyList_New((Py_ssize_t)count);
     for (size_t i = 0; keys != NULL && i < count; i++) {
         Slice key = {*pos + 4, read_u32(*pos)};
-        PyObject *object = to_bytes(key);
-        if (object == NULL) Py_CLEAR(keys);
-        else PyList_SET_ITEM(keys, (Py_ssize_t)i, object);
+        set_or_clear(&keys, i, to_bytes(key));
         *pos = key.ptr + key.size;
     }
     return keys;
 }
 
-PyObject *build_read_list(PyObject *owner, int field) {
+PyObject *build_read_list(PyObject *owner, int Py_UNUSED(field)) {
     const ReadBatch *batch = (const ReadBatch *)owner;
     const uint8_t *pos = batch->keys.ptr;
     PyObject *list = PyList_New((Py_ssize_t)batch->count);
-    (void)field;
     for (size_t i = 0; list != NULL && i < batch->count; i++) {
         const ReadRequest *request = &batch->requests[i];
-        PyObject *keys = next_keys(&pos, request->keys), *item = NULL;
-        if (keys != NULL)
-            item = Py_BuildValue("KnN", (unsigned long long)request->call, (Py_ssize_t)request->end,
-                                 keys);
-        if (item == NULL) Py_CLEAR(list);
-        else PyList_SET_ITEM(list, (Py_ssize_t)i, item);
+        PyObject *item = Py_BuildValue("KnN", (unsigned long long)request->call,
+                                       (Py_ssize_t)request->end, next_keys(&pos, request->keys));
+        set_or_clear(&list, i, item);
     }
     return list;
 }

@@ -70,10 +70,7 @@ static void prefetch_put_ids(Node *node, Request *request) {
 
 static bool record_write(Node *node, const Request *request) {
     if (node->write_calls == NULL && (node->write_calls = PyList_New(0)) == NULL) return false;
-    PyObject *call = PyLong_FromUnsignedLongLong(request->call);
-    bool ok = call != NULL && PyList_Append(node->write_calls, call) == 0;
-    Py_XDECREF(call);
-    return ok;
+    return append_new(node->write_calls, PyLong_FromUnsignedLongLong(request->call));
 }
 
 /* ---- Mint */

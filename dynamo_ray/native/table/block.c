@@ -53,10 +53,7 @@ static const uint8_t *after_key(const Block *block) {
 
 static Block *alloc_block(Slice key, uint8_t kind, size_t rest) {
     Block *block = PyMem_Malloc(sizeof(Block) + key.size + rest);
-    if (block == NULL) {
-        PyErr_NoMemory();
-        return NULL;
-    }
+    if (block == NULL) return (Block *)PyErr_NoMemory();
     block->kind = kind;
     write_u32(block->key_size, (uint32_t)key.size);
     memcpy(block->key, key.ptr, key.size);
@@ -145,10 +142,7 @@ static size_t block_size(const Block *block) {
 Block *copy_block(const Block *block) {
     size_t size = block_size(block);
     Block *copy = PyMem_Malloc(size);
-    if (copy == NULL) {
-        PyErr_NoMemory();
-        return NULL;
-    }
+    if (copy == NULL) return (Block *)PyErr_NoMemory();
     memcpy(copy, block, size);
     if (block->kind == BOXED) Py_INCREF(boxed_object(block));
     else retain_prefix(read_u16(after_key(block)));

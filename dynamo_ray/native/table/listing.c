@@ -1,10 +1,8 @@
 #include "table/listing.h"
 
 PyObject *new_listing(const Table *table) {
-    Listing *listing = PyObject_New(Listing, &ListingType);
+    Listing *listing = (Listing *)PyType_GenericAlloc(&ListingType, 0);
     if (listing == NULL) return NULL;
-    listing->keys = (Buffer){NULL, 0, 0, false};
-    listing->count = 0;
     listing->ends = PyMem_Malloc((table->count + 1) * sizeof *listing->ends);
     uint32_t idx = 0;
     for (Block *block; listing->ends != NULL && (block = next_block(table, &idx)) != NULL; idx++) {
@@ -14,10 +12,8 @@ PyObject *new_listing(const Table *table) {
             needed *= table->count;
             if (needed > table->content) needed = table->content + 1;
         }
-        uint8_t *pos = reserve(&listing->keys, needed);
-        if (pos == NULL) break;
-        memcpy(pos, key.ptr, key.size);
-        listing->keys.size += key.size;
+        if (reserve(&listing->keys, needed) == NULL) break;
+        append_bytes(&listing->keys, key);
         listing->ends[listing->count++] = listing->keys.size;
     }
     if (listing->ends == NULL || listing->keys.failed) {
@@ -36,12 +32,9 @@ static void listing_dealloc(Listing *listing) {
 static Py_ssize_t listing_length(Listing *listing) { return (Py_ssize_t)listing->count; }
 
 static PyObject *listing_item(Listing *listing, Py_ssize_t pos) {
-    if (pos < 0 || pos >= (Py_ssize_t)listing->count) {
-        PyErr_SetString(PyExc_IndexError, "key index out of range");
-        return NULL;
-    }
-    Slice key = key_at(listing, (size_t)pos);
-    return to_bytes(key);
+    if (pos < 0 || pos >= (Py_ssize_t)listing->count)
+        return PyErr_Format(PyExc_IndexError, "key index out of range");
+    return to_bytes(key_at(listing, (size_t)pos));
 }
 
 /* Return one key, or a list of keys for a slice. */
@@ -55,11 +48,8 @@ static PyObject *listing_subscript(Listing *listing, PyObject *index) {
     if (PySlice_Unpack(index, &start, &stop, &step)) return NULL;
     Py_ssize_t count = PySlice_AdjustIndices((Py_ssize_t)listing->count, &start, &stop, step);
     PyObject *keys = PyList_New(count);
-    for (Py_ssize_t i = 0; keys != NULL && i < count; i++) {
-        PyObject *key = listing_item(listing, start + i * step);
-        if (key == NULL) Py_CLEAR(keys);
-        else PyList_SET_ITEM(keys, i, key);
-    }
+    for (Py_ssize_t i = 0; keys != NULL && i < count; i++)
+        set_or_clear(&keys, i, listing_item(listing, start + i * step));
     return keys;
 }
 

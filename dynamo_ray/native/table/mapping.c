@@ -23,6 +23,15 @@ typedef struct {
 
 static PyTypeObject ViewType, IteratorType;
 
+bool are_tables(PyObject *maps) {
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
+        if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
+            PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
+            return false;
+        }
+    return true;
+}
+
 static bool are_bytes(PyObject *key, PyObject *state) {
     if (PyBytes_CheckExact(key) && (state == NULL || PyBytes_CheckExact(state))) return true;
     PyErr_SetString(PyExc_TypeError, "a Table's keys and states must be bytes");
@@ -53,16 +62,14 @@ static PyObject *table_item(Table *table, PyObject *key) {
 static int set_item(Table *table, PyObject *key, PyObject *state) {
     if (!are_bytes(key, state)) return -1;
     Key hashed = hash_key(slice_of(key));
-    Block *before = NULL;
-    if (state == NULL) {
-        before = remove_block(table, hashed);
-        if (before == NULL) PyErr_SetObject(PyExc_KeyError, key);
-    } else {
+    if (state != NULL) {
         Block *block = new_block(hashed.bytes, slice_of(state), state);
-        if (block != NULL && !put_block(table, hashed, block, &before)) free_block(block);
+        return put_block(table, hashed, block, NULL) ? 0 : -1;
     }
-    if (before != NULL) free_block(before);
-    return PyErr_Occurred() ? -1 : 0;
+    Block *removed = remove_block(table, hashed);
+    if (removed != NULL) free_block(removed);
+    else PyErr_SetObject(PyExc_KeyError, key);
+    return removed != NULL ? 0 : -1;
 }
 
 static int table_contains(Table *table, PyObject *key) {
@@ -117,13 +124,8 @@ static PyObject *table_setdefault(Table *table, PyObject *const *args, Py_ssize_
 static int copy_blocks(Table *table, const Table *from) {
     uint32_t idx = 0;
     for (Block *block; from != table && (block = next_block(from, &idx)) != NULL; idx++) {
-        Block *copy = copy_block(block), *before = NULL;
-        if (copy == NULL) return -1;
-        if (!put_block(table, (Key){block_key(copy), from->hashes[idx]}, copy, &before)) {
-            free_block(copy);
-            return -1;
-        }
-        if (before != NULL) free_block(before);
+        Key key = {block_key(block), from->hashes[idx]};
+        if (!put_block(table, key, copy_block(block), NULL)) return -1;
     }
     return 0;
 }
@@ -184,14 +186,11 @@ static int is_equal(Table *table, PyObject *other) {
     return equal;
 }
 
-static PyObject *compare_result(int equal, int op) {
-    return equal < 0 ? NULL : PyBool_FromLong(equal == (op == Py_EQ));
-}
-
 static PyObject *table_compare(PyObject *table, PyObject *other, int op) {
     bool comparable = PyDict_Check(other) || Py_IS_TYPE(other, &TableType);
     if (!comparable || (op != Py_EQ && op != Py_NE)) Py_RETURN_NOTIMPLEMENTED;
-    return compare_result(is_equal((Table *)table, other), op);
+    int equal = is_equal((Table *)table, other);
+    return equal < 0 ? NULL : PyBool_FromLong(equal == (op == Py_EQ));
 }
 
 static PyObject *table_repr(Table *table) {
@@ -223,17 +222,17 @@ static PyObject *new_iterator(Table *table, ViewKind kind) {
     return (PyObject *)iterator;
 }
 
-static PyObject *table_keys(Table *table, PyObject *unused) {
-    return (void)unused, new_view(table, KEYS);
+static PyObject *table_keys(Table *table, PyObject *Py_UNUSED(unused)) {
+    return new_view(table, KEYS);
 }
-static PyObject *table_values(Table *table, PyObject *unused) {
-    return (void)unused, new_view(table, VALUES);
+static PyObject *table_values(Table *table, PyObject *Py_UNUSED(unused)) {
+    return new_view(table, VALUES);
 }
-static PyObject *table_items(Table *table, PyObject *unused) {
-    return (void)unused, new_view(table, ITEMS);
+static PyObject *table_items(Table *table, PyObject *Py_UNUSED(unused)) {
+    return new_view(table, ITEMS);
 }
-static PyObject *table_snapshot(Table *table, PyObject *unused) {
-    return (void)unused, new_listing(table);
+static PyObject *table_snapshot(Table *table, PyObject *Py_UNUSED(unused)) {
+    return new_listing(table);
 }
 static PyObject *table_iterate(Table *table) { return new_iterator(table, KEYS); }
 
@@ -295,18 +294,6 @@ static void iterator_dealloc(Iterator *iterator) {
 
 static PyObject *table_sizeof(Table *table, PyObject *Py_UNUSED(unused)) {
     return PyLong_FromSize_t(table_memory(table));
-}
-
-static PyObject *table_content(Table *table, void *Py_UNUSED(unused)) {
-    return PyLong_FromSize_t(table->content);
-}
-
-static PyObject *table_tombstones(Table *table, void *Py_UNUSED(unused)) {
-    return PyLong_FromUnsignedLong(table->tombstones);
-}
-
-static PyObject *table_expiring(Table *table, void *Py_UNUSED(unused)) {
-    return PyLong_FromUnsignedLong(table->expiring);
 }
 
 static PyObject *table_count_dead(Table *table, PyObject *args) {
@@ -371,11 +358,14 @@ static PyMethodDef table_methods[] = {
     {NULL, NULL, 0, NULL},
 };
 
-static PyGetSetDef table_attributes[] = {
-    {"content", (getter)table_content, NULL, "The size of all keys and states in bytes.", NULL},
-    {"tombstones", (getter)table_tombstones, NULL, "The number of keys without a value.", NULL},
-    {"expiring", (getter)table_expiring, NULL, "The number of keys whose values all expire.", NULL},
-    {NULL, NULL, NULL, NULL, NULL},
+static PyMemberDef table_members[] = {
+    {"content", T_PYSSIZET, offsetof(Table, content), READONLY,
+     "The bytes of all keys and states."},
+    {"tombstones", T_UINT, offsetof(Table, tombstones), READONLY,
+     "The number of keys without a value."},
+    {"expiring", T_UINT, offsetof(Table, expiring), READONLY,
+     "The number of keys whose values all expire."},
+    {NULL, 0, 0, 0, NULL},
 };
 
 static PyMappingMethods table_mapping = {
@@ -401,7 +391,7 @@ PyTypeObject TableType = {
     .tp_as_mapping = &table_mapping,
     .tp_as_sequence = &table_sequence,
     .tp_methods = table_methods,
-    .tp_getset = table_attributes,
+    .tp_members = table_members,
 };
 
 static PySequenceMethods view_sequence = {
@@ -438,8 +428,7 @@ static PyTypeObject IteratorType = {
 };
 
 int add_table(PyObject *module) {
-    PyTypeObject *types[] = {&TableType, &ViewType, &IteratorType, &ListingType};
-    for (size_t i = 0; i < sizeof types / sizeof *types; i++)
-        if (PyType_Ready(types[i])) return -1;
-    return PyModule_AddObjectRef(module, "Table", (PyObject *)&TableType);
+    if (PyType_Ready(&ViewType) || PyType_Ready(&IteratorType) || PyType_Ready(&ListingType))
+        return -1;
+    return PyModule_AddType(module, &TableType);
 }

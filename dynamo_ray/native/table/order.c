@@ -311,20 +311,14 @@ static bool add_cursor(Table *table, const Range *range, Cursor *cursors, size_t
     return true;
 }
 
-static bool add_object(PyObject *list, PyObject *object) {
-    bool is_added = object != NULL && PyList_Append(list, object) == 0;
-    Py_XDECREF(object);
-    return is_added;
-}
-
 /* Merge the cursors, adding up to `limit` keys to `keys`, and their states to `states` if set. */
 static bool collect(Cursor *heap, size_t count, Slice prefix, Py_ssize_t limit, PyObject *keys,
                     PyObject *states) {
     for (size_t off = count / 2; off-- > 0;) sift_down(heap, count, off);
     while (count && PyList_GET_SIZE(keys) < limit) {
         const Block *block = heap->table->blocks[heap->order[heap->off]];
-        if (!add_object(keys, key_object(block)) ||
-            (states != NULL && !add_object(states, state_object(block))))
+        if (!append_new(keys, key_object(block)) ||
+            (states != NULL && !append_new(states, state_object(block))))
             return false;
         advance(heap);
         if (!in_range(*heap, prefix)) *heap = heap[--count];

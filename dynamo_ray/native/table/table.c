@@ -140,8 +140,8 @@ Block *replace_block(Table *table, Block **entry, Block *block) {
 bool add_block(Table *table, Key key, Block *block) {
     assert(find_entry(table, key) == NULL);
     if (!ensure_cap(table)) {
-        PyErr_NoMemory();
-        return false;
+        free_block(block);
+        return PyErr_NoMemory() != NULL;
     }
     table->hashes[table->used] = key.hash;
     table->blocks[table->used] = block;
@@ -152,8 +152,11 @@ bool add_block(Table *table, Key key, Block *block) {
 }
 
 bool put_block(Table *table, Key key, Block *block, Block **before) {
+    if (block == NULL) return false;
     Block **entry = find_entry(table, key);
-    *before = entry != NULL ? replace_block(table, entry, block) : NULL;
+    Block *old = entry != NULL ? replace_block(table, entry, block) : NULL;
+    if (before != NULL) *before = old;
+    else if (old != NULL) free_block(old);
     return entry != NULL || add_block(table, key, block);
 }
 

@@ -23,6 +23,9 @@ typedef struct {
 
 extern PyTypeObject TableType;
 
+/* Return whether all items of a list are tables. If not, set an exception. */
+bool are_tables(PyObject *maps);
+
 /* A key together with its hash, so that several lookups can share one hash computation. */
 typedef struct {
     Slice bytes;
@@ -52,11 +55,11 @@ static inline Block *find_block(const Table *table, Key key) {
 /* Replace a block by another one with the same key. Returns the old one. */
 Block *replace_block(Table *table, Block **entry, Block *block);
 
-/* Add a block for a new key. If out of memory, set an exception and return false. */
+/* Add a block for a new key. If out of memory, free it, set an exception and return false. */
 bool add_block(Table *table, Key key, Block *block);
 
-/* Add or replace the key's block, and store the old block or NULL in `*before`. If out of memory,
- * set an exception, change nothing and return false. Replacing a block never fails. */
+/* Add or replace the key's block, which is NULL if creating it failed. Store the old block or NULL
+ * in `*before`, or free it if `before` is NULL. On error, free `block` and return false. */
 bool put_block(Table *table, Key key, Block *block, Block **before);
 
 /* Remove and return the key's block, or return NULL if the key is absent. Never fails. */
