@@ -75,7 +75,8 @@ class PendingCalls:
         deadlines = self._deadlines
         heapq.heappush(deadlines, (deadline, call))
         if len(deadlines) > 2 * len(self.waiting) + _STALE_MIN:
-            self._drop_completed()
+            deadlines[:] = [entry for entry in deadlines if entry[1] in self.waiting]
+            heapq.heapify(deadlines)
         return deadlines[0][1] == call
 
     def expired(self, now: float) -> list[Callbacks]:
@@ -100,7 +101,3 @@ class PendingCalls:
         self.waiting.clear()
         self._deadlines.clear()
         return ended
-
-    def _drop_completed(self) -> None:
-        self._deadlines[:] = [entry for entry in self._deadlines if entry[1] in self.waiting]
-        heapq.heapify(self._deadlines)

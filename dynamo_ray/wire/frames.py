@@ -39,19 +39,15 @@ _packer = msgpack.Packer(autoreset=True)
 
 
 def pack(fields: Sequence[Any]) -> bytes:
+    global _packer
     frame = packed(fields)
     if frame is not None:
         return frame
     payload: bytes = _packer.pack(fields)
     length = len(payload)
     if length > _KEEP_PACKER_BYTES:
-        _renew_packer()
+        _packer = msgpack.Packer(autoreset=True)
     return HEADER.pack(PREFIX, length, crc32(payload)) + payload
-
-
-def _renew_packer() -> None:
-    global _packer
-    _packer = msgpack.Packer(autoreset=True)
 
 
 class FrameReader:

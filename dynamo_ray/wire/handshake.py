@@ -217,7 +217,8 @@ class AcceptingHandshake:
             self.outcome = refused
             error = refusal(refused.code, refused.sentence)
             if isinstance(refused, EncryptedError) and message[8:9] == [1]:
-                error += self._redirection(message, refused)
+                redirection = [refused.how, refused.authority]
+                error += [*redirection, _mac(self._key, b"encrypted", message, redirection)]
             return error
 
     def _answer(self, message: Message, now_ms: int) -> Message:
@@ -255,10 +256,6 @@ class AcceptingHandshake:
         self._hello = hello
         self._challenge = [0, CHALLENGE, version, self._nonce]
         return self._challenge
-
-    def _redirection(self, hello: Message, refused: EncryptedError) -> Message:
-        fields = [refused.how, refused.authority]
-        return [*fields, _mac(self._key, b"encrypted", hello, fields)]
 
     def _chosen_version(self, oldest: int, newest: int) -> int:
         our_oldest, our_newest = self._versions

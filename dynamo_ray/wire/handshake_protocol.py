@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import cast
 
 from dynamo_ray.process import runtime
@@ -163,27 +164,21 @@ async def connect(
     handshake. Raises UnreachableError if the member does not answer in time, and RefusedError if
     either side rejects the other.
     """
-    attempt = _Attempt(host, port, credentials, handler, options, patience_s)
-    return await attempt.connection()
+    return await _Attempt((host, port), credentials, handler, options, patience_s).connection()
 
 
+@dataclass
 class _Attempt:
-    def __init__(
-        self,
-        host: str,
-        port: int,
-        credentials: Credentials,
-        handler: Handler,
-        options: Options,
-        patience_s: float,
-    ) -> None:
-        self._address = host, port
-        self._where = f"{host}:{port}"
-        self._credentials = credentials
-        self._handler = handler
-        self._options = options
-        self._patience_s = patience_s
-        self._is_reached = False
+    _address: tuple[str, int]
+    _credentials: Credentials
+    _handler: Handler
+    _options: Options
+    _patience_s: float
+    _is_reached: bool = False
+
+    @property
+    def _where(self) -> str:
+        return f"{self._address[0]}:{self._address[1]}"
 
     async def connection(self) -> Connection:
         encryption = known_encryption(self._credentials)

@@ -91,20 +91,15 @@ class Listener:
             if self.lock.uses_tls or isinstance(loop, asyncio.SelectorEventLoop):
                 self.port = await self._acceptor.open(host, port)
             else:
-                self.port = await self._open_plaintext(host, port)
+                self._server = await loop.create_server(
+                    lambda: _ServerHandshake(self), host, port, backlog=BACKLOG
+                )
+                self.port = self._server.sockets[0].getsockname()[1]
             self.host = host
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise PortInUseError(host, port) from error
             raise
-
-    async def _open_plaintext(self, host: str, port: int) -> int:
-        """Listen without TLS, using the event loop's built-in server. Return the port."""
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(
-            lambda: _ServerHandshake(self), host, port, backlog=BACKLOG
-        )
-        return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self, reason: str = "the server is shutting down") -> None:
         self._acceptor.close()

@@ -75,7 +75,7 @@ class Peer(Channel):
         self._max_missed = options.missed_pings
         self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng, JITTER)
         self._patience_s = options.handshake_s
-        self._closed = False
+        self.closed = False
         self._attempt: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the next attempt or the next ping
         self._missed = 0
@@ -86,10 +86,6 @@ class Peer(Channel):
     @property
     def connected(self) -> bool:
         return self.connection is not None
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
 
     @property
     def round_trip_s(self) -> float | None:
@@ -106,7 +102,7 @@ class Peer(Channel):
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
-        if not self._closed and not self._is_active():
+        if not self.closed and not self._is_active():
             self._loop = asyncio.get_running_loop()
             self._begin()
 
@@ -132,7 +128,7 @@ class Peer(Channel):
         return Failure.UNSENT
 
     def set_address(self, address: Address) -> None:
-        if address == self.address or self._closed:
+        if address == self.address or self.closed:
             return
         self.address = address
         under_way = self._is_active()
@@ -164,7 +160,7 @@ class Peer(Channel):
         return True
 
     def close(self) -> None:
-        self._closed = True
+        self.closed = True
         self._stop(CLOSED_HERE)
 
     def _is_active(self) -> bool:

@@ -141,7 +141,7 @@ def cert_paths(place: str) -> CertPaths:
 
 def load(files: CertPaths) -> LoadedCerts:
     """Load the TLS files and run a test handshake. Raises CertificateError if either fails."""
-    authority = _read(files.authority)
+    authority = read_file(files.authority)
     if len(authority) > MAX_CA_BYTES:
         raise CertificateError(
             f"{files.authority} ({len(authority):,} bytes) looks like a bundle of many CAs, so"
@@ -184,11 +184,6 @@ def key_warnings(path: str) -> Iterator[str]:
             yield f"every user of this machine can use the key {path} (mode {mode:o}); chmod 600 it"
 
 
-def read_authority(path: str) -> bytes:
-    """Return the content of a CA certificate file. Raises CertificateError if it is unreadable."""
-    return _read(path)
-
-
 def trust_context(authority: bytes, where: str = SENT_CA) -> ssl.SSLContext:
     """Return a client TLS context that trusts the CA certificate `authority`, given as PEM.
 
@@ -212,7 +207,7 @@ def _context(protocol: int, authority: bytes, where: str) -> ssl.SSLContext:
 
 def _load_pair(context: ssl.SSLContext, files: CertPaths) -> None:
     for path in (files.certificate, files.key):
-        _read(path)
+        read_file(path)
     try:
         context.load_cert_chain(files.certificate, files.key, password="")
     except ssl.SSLError as error:
@@ -261,7 +256,8 @@ def ssl_reason(error: ssl.SSLError) -> str:
     return (error.reason or str(error)).replace("_", " ").lower()
 
 
-def _read(path: str) -> bytes:
+def read_file(path: str) -> bytes:
+    """Return the content of a TLS file. Raises CertificateError if it is unreadable."""
     try:
         return Path(path).read_bytes()
     except OSError as error:

@@ -29,7 +29,7 @@ from dynamo_ray.wire.tls.certificates import (
     OTHER_AUTHORITY,
     OTHER_NAME,
     load_certificates,
-    read_authority,
+    read_file,
     ssl_reason,
     trust_context,
 )
@@ -96,7 +96,7 @@ def client_context(encryption: EncryptionInfo, credentials: Credentials) -> ssl.
 
 def _trust_file(path: str) -> ssl.SSLContext:
     try:
-        return _trust_context(read_authority(path), path)
+        return _trust_context(read_file(path), path)
     except CertificateError as error:
         raise CertificateError(f"{AUTHORITY}: {error}") from error
 
@@ -124,14 +124,10 @@ class ServerTls:
 
     def __init__(self, how: str) -> None:
         check_method(how)
-        self.how = how
+        self.how, self.uses_tls = how, bool(how)
         self._keys: dict[str, bytes] = {}
         self._psk_context = self._psk_server_context() if how == SECRET else None
         self._certificates = load_certificates(how) if how not in ("", SECRET) else None
-
-    @property
-    def uses_tls(self) -> bool:
-        return bool(self.how)
 
     def set_keys(self, keys: Iterable[bytes]) -> None:
         self._keys = {key_id(key).hex(): tls_key(key) for key in keys}

@@ -201,5 +201,5 @@ def test_previous_certificate_stays_if_files_vanish_during_reload(
             (folder / "tls.key").unlink()
         return content
 
-    monkeypatch.setattr(certificates, "_read", read_then_delete_key)
+    monkeypatch.setattr(certificates, "read_file", read_then_delete_key)
     assert one.now() is before and "cannot be read" in one.problem
