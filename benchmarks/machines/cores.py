@@ -94,7 +94,7 @@ class Model(World):
     # ---- what differs from the simulator
 
     def soon(self, process: Any, callback: Any, *args: Any, context: Any = None) -> ScheduledCall:
-        entry = ScheduledCall(process, callback, args, context, self.now)
+        entry = ScheduledCall(process, callback, args, context)
         if process is None:
             self._ready.append(entry)
         else:

@@ -46,13 +46,8 @@ class FeatureNegotiation:
             if peer is not None and peer.connected and record.member not in self._requested:
                 self._requested.add(record.member)
                 on_reply = partial(self._on_status, record)
-                peer.call(
-                    STATUS,
-                    (),
-                    on_reply,
-                    partial(self._on_failure, record),
-                    timeout_s=STATUS_TIMEOUT_S,
-                )
+                on_failure = partial(self._on_failure, record)
+                peer.call(STATUS, (), on_reply, on_failure, timeout_s=STATUS_TIMEOUT_S)
 
     def _on_status(self, record: MemberRecord, kind: int, fields: list[Any]) -> None:
         self._requested.discard(record.member)

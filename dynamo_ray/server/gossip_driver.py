@@ -13,6 +13,7 @@ from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import DIGESTS, HEARD, KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.wire.calls import OnReply
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
@@ -31,7 +32,6 @@ MEMBERS_ONLY = Refused(
 )
 
 _log = logging.getLogger("dynamo_ray.server")
-OnReply = Callable[[int, list[Any]], None]
 
 
 class GossipDriver:
@@ -130,8 +130,14 @@ class GossipDriver:
         self._apply_batch()
         shown = self._view
 
-        def on_failure() -> None:
+        def on_failure(*_: Failure) -> None:
             self._on_exchanged(node, None)
+
+        def call(kind: int, body: Any, on_reply: OnReply) -> None:
+            if (peer := self._peers.get(node)) is None:
+                on_failure()
+            else:
+                peer.call(kind, (body,), on_reply, on_failure, timeout_s=TIMEOUT_S)
 
         def on_entries(kind: int, fields: list[Any]) -> None:
             known = _parse_entries(fields) if kind == KNOWN else None
@@ -143,12 +149,12 @@ class GossipDriver:
             if missing is None:
                 self._on_exchanged(node, shown)
             else:
-                self._call(node, NEWS, (missing.view.to_rows(),), on_heard, on_failure)
+                call(NEWS, missing.view.to_rows(), on_heard)
 
         def on_heard(kind: int, fields: list[Any]) -> None:
             self._on_exchanged(node, shown if kind == HEARD else None)
 
-        self._call(node, DIGESTS, (self.digests,), on_entries, on_failure)
+        call(DIGESTS, self.digests, on_entries)
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if connection.role != PEER:
@@ -172,23 +178,6 @@ class GossipDriver:
     def _random_peers(self, count: int) -> list[bytes]:
         up = [node for node, peer in self._peers.items() if peer.connected]
         return self._rng.sample(up, min(count, len(up)))
-
-    def _call(
-        self,
-        node: bytes,
-        kind: int,
-        fields: Sequence[Any],
-        on_reply: OnReply,
-        on_failure: Callable[[], None],
-    ) -> None:
-        def failed(failure: Failure) -> None:
-            on_failure()
-
-        peer = self._peers.get(node)
-        if peer is None:
-            on_failure()
-        else:
-            peer.call(kind, fields, on_reply, failed, timeout_s=TIMEOUT_S)
 
 
 def _parse_entries(fields: list[Any]) -> BucketEntries | None:

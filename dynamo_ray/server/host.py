@@ -38,18 +38,14 @@ class MemoryBudget:
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._share = int(memory() * number / 100) if unit == "%" else 0
-        self._own = resident()
+        self.own = resident()
+        """The memory that this process used before it loaded any data, in bytes."""
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
         if self._bytes or not self._share:
             return self._bytes
-        return max(self._share // max(1, nodes), self._own + MIN_DATA_BYTES)
-
-    @property
-    def own(self) -> int:
-        """The memory that this process used before it loaded any data, in bytes."""
-        return self._own
+        return max(self._share // max(1, nodes), self.own + MIN_DATA_BYTES)
 
 
 def cores() -> int:

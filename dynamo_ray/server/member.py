@@ -272,14 +272,13 @@ class Member:
     def _on_call(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
         begun = runtime.monotonic()
         self.handle(connection, call, kind, fields)
-        self.record_stall(begun)
+        self._record_stall(begun)
 
-    def record_stall(self, blocked_since: float) -> float:
-        """Return the seconds that the event loop has been blocked, and track the longest stall."""
+    def _record_stall(self, blocked_since: float) -> None:
+        """Track the longest time for which one callback has blocked the event loop."""
         stall_s = runtime.monotonic() - blocked_since
         if stall_s > self.longest_stall_s:
             self.longest_stall_s = stall_s
-        return stall_s
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle an incoming request, by passing it to the handler for its message kind."""
@@ -384,7 +383,7 @@ class Member:
                     self._report_suspicion(new)
                 begun = runtime.monotonic()
                 self.on_tick()
-                self.record_stall(begun)
+                self._record_stall(begun)
                 self._gossip.on_tick(now)
             except Exception as error:
                 stop_if_invariant_failed(error)

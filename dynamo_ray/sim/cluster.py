@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.sim.checkers.history import Write
-from dynamo_ray.sim.checkers.instruments import installed
+from dynamo_ray.sim.checkers.instruments import install
 from dynamo_ray.sim.checkers.witness import DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
@@ -24,8 +24,7 @@ from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame, mints_in
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS
-from dynamo_ray.sim.virtual.patching import simulated
-from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.patching import Patches, simulated
 from dynamo_ray.sim.virtual.world import World
 
 START_S = 30.0
@@ -58,17 +57,11 @@ class SimCluster(Hosts):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        log = logging.getLogger("dynamo_ray")
-        errors, before = _ErrorHandler(self), (log.propagate, log.handlers)
-        with ExitStack() as stack:
-            stack.enter_context(simulated(self.world, self.computers))
-            stack.enter_context(installed(self))
-            log.propagate, log.handlers = False, [errors]
-            try:
-                yield
-            finally:
-                self.world.close()
-                log.propagate, log.handlers = before
+        with simulated(self.world, self.computers), Patches() as patches, closing(self.world):
+            install(patches, self)
+            log = logging.getLogger("dynamo_ray")
+            patches.set(log, propagate=False, handlers=[_ErrorHandler(self)])
+            yield
 
     def start(self) -> None:
         for node in self.nodes:
@@ -192,8 +185,7 @@ class SimCluster(Hosts):
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
         if self.trace is not None and (message := frame.message) is not None:
-            now_us = self.now_us
-            self.trace.append((now_us, stream.host, stream.other.host, message))
+            self.trace.append((self.now_us, stream.host, stream.other.host, message))
 
     def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         host = self.members.get(stream.host)
@@ -218,5 +210,4 @@ class _ErrorHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info and record.exc_info[1] is not None:
             text = f"{record.getMessage()}: {record.exc_info[1]!r}"
-            now_us = int(self._cluster.world.now * SECOND)
-            self._cluster.history.violation("error", now_us, text)
+            self._cluster.history.violation("error", self._cluster.now_us, text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST, Level
@@ -175,10 +175,10 @@ class NodeObserver(Protocol):
 
     logged: dict[bytes, bytes]
     synced: dict[bytes, bytes]
+    ever_owned: frozenset[int]
 
     @property
     def kept(self) -> dict[bytes, bytes]: ...
-    def on_owned(self, partitions: frozenset[int], /) -> None: ...
     def on_stop(self, power_loss: bool, /) -> None: ...
     def record_lost(self, states: dict[bytes, bytes], /) -> None: ...
 
@@ -189,6 +189,8 @@ class NodeHost(Host):
     def __init__(self, cluster: Hosts, member: Member, is_founder: bool) -> None:
         super().__init__(cluster, member.name)
         self.member, self.id = member, member.node
+        self.history: History = cluster.history
+        self.settings: Settings = cluster.settings
         self.is_founder = is_founder
         self.computer: Computer = cluster.computers[member.name]
         self.seed_view = View()
@@ -255,7 +257,7 @@ class NodeHost(Host):
             self.computer.disk.end_process()
 
     def on_view(self) -> None:
-        self.witness.on_owned(self.replica.owned)
+        self.witness.ever_owned |= self.replica.owned
         if self.id in self.placement.view.removals and not self.ended:
             self.ended = True
             if self.weight > 0:  # the node was not leaving, so it has not handed over its data
@@ -299,7 +301,7 @@ class NodeHost(Host):
             for _ in range(rng.randint(1, 3)):
                 action(where)
 
-    def fail(self, why: str) -> None:
+    def fail(self, why: str) -> NoReturn:
         """Simulate the server exiting on a fatal error, such as a failed fsync, and restart it."""
         if not (self.is_damaged or self.has_bad_sync):
             self.violation("start", f"{self.name} exited although its disk is healthy: {why}")
@@ -310,14 +312,6 @@ class NodeHost(Host):
 
     def violation(self, rule: str, text: str) -> None:
         self.history.violation(rule, self.now_us, text)
-
-    @property
-    def history(self) -> History:
-        return self.cluster.history
-
-    @property
-    def settings(self) -> Settings:
-        return self.cluster.settings
 
     @property
     def node(self) -> Node:
@@ -388,9 +382,7 @@ class Hosts:
         self.settings = plan.settings()
         self.durability = Durability[plan.durability]
         keep_us = int(self.settings.times.remember_s * SECOND)
-        self.history = History(
-            RunConfig(plan.n, plan.r, plan.w, plan.durability, plan.skew_ms, keep_us)
-        )
+        self.history = History(RunConfig(plan.n, plan.r, plan.w, plan.skew_ms, keep_us))
         self.on_event: Callable[[str, str], None] | None = None
         self.first_view = View()
         self.powered_off: set[str] = set()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from dynamo_ray.core.messages.messages import GetDone, Merged, PutDone, Refused
+from dynamo_ray.core.messages.messages import GetDone, PutDone, Refused
 
 WIDTH = 14
 LINES_MAX = 400
@@ -45,8 +45,6 @@ def _label(message: Any) -> str:
         return f"{name} failed {int(message.failures[0].code)}"
     if getattr(message, "hint_for", b""):
         return f"{name} (hint)"
-    if isinstance(message, Merged):
-        return name
     return f"{name}*" if getattr(message, "durable", False) else name
 
 

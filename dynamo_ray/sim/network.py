@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessage
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.server.coordinator import add_ons  # noqa: F401 (registers their messages)
 from dynamo_ray.server.node.requests import NODE_KINDS
-from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, LinkQuality, Network, Stream
+from dynamo_ray.sim.virtual.network import Address, LinkQuality, Network, Stream
 from dynamo_ray.sim.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
@@ -131,15 +131,3 @@ def mints_in(chunk: bytes) -> list[Mint]:
         return []
     mints = (message_of(kind, fields) for _, kind, *fields in frames if kind == Mint.KIND)
     return [mint for mint in mints if mint is not None]
-
-
-__all__ = [
-    "DEFAULT_LINKS",
-    "LinkQuality",
-    "WatchedNetwork",
-    "WatchedStream",
-    "WireFrame",
-    "decode_mint",
-    "message_of",
-    "mints_in",
-]

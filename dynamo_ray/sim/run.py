@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from traceback import format_exception
-from types import TracebackType
 from typing import Any, Self
 
 from dynamo_ray.core.membership.ring import partition_of
@@ -88,7 +87,7 @@ class Result:
         return "\n".join(lines)
 
 
-class Run:
+class Run(ExitStack):
     """A context manager for one simulated run, which tests can execute step by step."""
 
     exact_workload = ExactWorkload
@@ -100,6 +99,7 @@ class Run:
         schedule: Sequence[Fault] | None = None,
         trace: bool = False,
     ) -> None:
+        super().__init__()
         self.seed, self.world = seed, World(seed)
         self.plan = plan = draw_plan(self.world) if plan is None else plan
         if schedule is None:
@@ -123,20 +123,11 @@ class Run:
         self.keys = [*self.add_ons.ordinary_keys, *self.keys]
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
-        self._running = ExitStack()
 
     def __enter__(self) -> Self:
-        self._running.enter_context(self.cluster.running())
-        self._running.enter_context(self.add_ons.configured())
+        self.enter_context(self.cluster.running())
+        self.enter_context(self.add_ons.configured())
         return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._running.__exit__(kind, error, trace)
 
     def begin(self) -> None:
         self.cluster.start()

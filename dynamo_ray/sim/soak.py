@@ -90,9 +90,8 @@ def soak(
     check determinism. `clock` returns the time in seconds, to measure the duration.
     """
     began, found = clock(), Soak()
-    shares = [share for share in (seeds[i::jobs] for i in range(jobs)) if len(share)]
     digests: dict[int, str] = {}
-    for row in _rows(shares, workloads, 0, found):
+    for row in _rows(seeds, jobs, workloads, 0, found):
         found.take(row)
         if twice_every and row["seed"] % twice_every == 0 and "digest" in row:
             digests[row["seed"]] = row["digest"]
@@ -101,8 +100,7 @@ def soak(
             on_progress(found)
     found.repeated = len(digests)
     again = sorted(digests)
-    shares = [share for share in (again[i::jobs] for i in range(jobs)) if share]
-    second = {row["seed"]: row.get("digest") for row in _rows(shares, workloads, 1, found)}
+    second = {row["seed"]: row.get("digest") for row in _rows(again, jobs, workloads, 1, found)}
     found.differed = [seed for seed in again if second.get(seed) != digests[seed]]
     found.seconds = clock() - began
     return found
@@ -134,9 +132,9 @@ def _totals(results: Sequence[Result]) -> dict[str, Any]:
 
 
 def _rows(
-    shares: Sequence[Sequence[int]], workloads: Sequence[str], hash_seed: int, found: Soak
+    seeds: Sequence[int], jobs: int, workloads: Sequence[str], hash_seed: int, found: Soak
 ) -> Iterator[dict[str, Any]]:
-    workers = [_worker(share, workloads, hash_seed) for share in shares]
+    workers = [_worker(seeds[i::jobs], workloads, hash_seed) for i in range(min(jobs, len(seeds)))]
     try:
         with selectors.DefaultSelector() as selector:
             for worker in workers:

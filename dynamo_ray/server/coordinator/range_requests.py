@@ -112,15 +112,13 @@ class RangeRequests:
         ended: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
         def on_end(answer: Any) -> None:
+            if isinstance(answer, Refused):
+                answer = REFUSAL_ANSWERS.get(answer.code)
+            elif not isinstance(answer, Ranged):
+                answer = None
             if not ended.done():
-                ended.set_result(_to_page(answer))
+                ended.set_result(answer)
 
         peer = self._server.peers.get(page.node)
         ask(peer, request, page.epoch, until - runtime.monotonic(), on_end)
         return ended
-
-
-def _to_page(answer: Any) -> Answer:
-    if isinstance(answer, Refused):
-        return REFUSAL_ANSWERS.get(answer.code)
-    return answer if isinstance(answer, Ranged) else None

@@ -18,12 +18,7 @@ from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import (
-    FIRST_REVISION,
-    Level,
-    config_bits,
-    published_configs,
-)
+from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import (
     RANDOM_BYTES,
@@ -221,20 +216,17 @@ class CoordinatorServer(SlowPath):
             self._reset_fast_path()
             self.exact.on_ring(self.ring)
             self.ordinary.on_ring(self.ring)
-        leave_record = (
-            find_leave_record(self.record.name, self.view) if self.record is not None else None
-        )
-        if self.record is None or leave_record is None:
+        if self.record is None or (left := find_leave_record(self.record.name, self.view)) is None:
             return
-        if leave_record.member == self.me:
+        if left.member == self.me:
             self.leaving = True
             for service in self.add_ons:
                 service.stop_serving()
             self.watches.stop()
         else:
-            # The notice is from an earlier process of this name, so publish a newer record.
+            # The record is from an earlier process of this name, so publish a newer record.
             self.record = refutation(
-                self.record, leave_record, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
+                self.record, left, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
             )
             self.placement = self.placement.learn(View().with_records([self.record]))
 
@@ -351,10 +343,8 @@ async def open_coordinator(
     machine: str = "",
 ) -> CoordinatorServer:
     """Start a coordinator. Clients use its `zone` and `machine` to find nodes that are near it."""
-    me, incarnation = (
-        runtime.random_bytes(8),
-        wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),
-    )
+    me = runtime.random_bytes(8)
+    incarnation = wall_ms().to_bytes(6, "big") + runtime.random_bytes(8)
     server = CoordinatorServer(config, secrets, me, view)
     identity = Identity(config.cluster_id, me, incarnation)
     # Connect before listening: an unconnected node looks failed, so a retried put that this node

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.core.coordination.steps import HOLD_S, TraceRecorder
@@ -55,22 +56,15 @@ def ask_traced(
     start(message, expires, to, client, steps)
 
 
+@dataclass(eq=False)
 class _DelayedReply:
-    def __init__(
-        self,
-        server: Member,
-        steps: TraceRecorder,
-        expires: float,
-        count: Callable[[Any], None],
-        answer: Callable[[Any], None],
-    ) -> None:
-        self._server = server
-        self._steps = steps
-        self._expires = expires
-        self._count = count
-        self._answer = answer
-        self._reply: Any = None
-        self._timer: asyncio.TimerHandle | None = None
+    _server: Member
+    _steps: TraceRecorder
+    _expires: float
+    _count: Callable[[Any], None]
+    _answer: Callable[[Any], None]
+    _reply: Any = None
+    _timer: asyncio.TimerHandle | None = None
 
     def __call__(self, message: Any) -> None:
         if not isinstance(message, TraceRecorder):

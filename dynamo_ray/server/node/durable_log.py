@@ -16,11 +16,7 @@ from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.process import runtime
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.errors import (
-    AppendFailedError,
-    StorageError,
-    SyncFailedError,
-)
+from dynamo_ray.storage.errors import AppendFailedError, StorageError, SyncFailedError
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store

@@ -13,7 +13,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget, resident
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.server.node.snapshots import SnapshotTask
+from dynamo_ray.server.node.snapshots import CANCELLED, SnapshotTask
 from dynamo_ray.storage.errors import StorageError
 
 # Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
@@ -136,10 +136,7 @@ class Housekeeping:
         return f"the node refuses new data because its disk is full; {advice}"
 
     async def _take_snapshot(self, taken: asyncio.Future[dict[str, Any]]) -> None:
-        written = {
-            "problem": "the snapshot was cancelled because the node is stopping; take another"
-            " snapshot after the node has restarted"
-        }
+        written = {"problem": CANCELLED}
         try:
             task = SnapshotTask(
                 self._node.replica,

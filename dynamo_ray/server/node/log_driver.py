@@ -11,11 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.effects import (
-    Grant,
-    NodeEffect,
-    Persist,
-)
+from dynamo_ray.core.messages.effects import Grant, NodeEffect, Persist
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member

@@ -30,11 +30,7 @@ from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.errors import (
-    AppendFailedError,
-    StorageError,
-    WriteFailedError,
-)
+from dynamo_ray.storage.errors import AppendFailedError, StorageError, WriteFailedError
 from dynamo_ray.storage.markers import FOLDER, has_voted, mark_voted
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.registers import exact_options, mark_doubted, recovery_advice

@@ -31,9 +31,7 @@ from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_f
 from dynamo_ray.core.messages.epochs import check_epoch
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
-from dynamo_ray.core.messages.repair import (
-    Copy,
-)
+from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.census import Census, scan_states
@@ -444,20 +442,10 @@ async def open_node(
         host, port = await server.open(host, before.port if before else 0, identity)
     except PortInUseError:
         host, port = await server.open(host, 0, identity)
-    place = (before.zone, before.weight) if before else (member.zone, member.weight)
-    server.join(
-        MemberRecord(
-            incarnation,
-            FIRST_REVISION + config_bits(config.revision),
-            member.node,
-            NODE_ROLE,
-            member.name,
-            host,
-            port,
-            *place,
-            member.machine,
-        )
-    )
+    revision = FIRST_REVISION + config_bits(config.revision)
+    record = MemberRecord(incarnation, revision, member.node, NODE_ROLE, member.name, host, port)
+    latest = before or member
+    server.join(replace(record, zone=latest.zone, weight=latest.weight, machine=member.machine))
     if not server.incarnation:
         server.renew()
     return server

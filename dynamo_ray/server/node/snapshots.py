@@ -35,6 +35,10 @@ from dynamo_ray.storage.snapshot import SnapshotWriter
 SLICE_KEYS = 512
 SLICE_BYTES = 256 * 1024
 LOOP_TIMEOUT_S = 30.0
+CANCELLED = (
+    "the snapshot was cancelled because the node is stopping; take another snapshot after the node"
+    " has restarted"
+)
 T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -160,12 +164,7 @@ class SnapshotTask:
 
     def _run_callback(self, callback: Callable[[], T], seen: Future[T]) -> None:
         if self._stopped.is_set():
-            seen.set_exception(
-                SnapshotFailedError(
-                    "the snapshot was cancelled because the node is stopping; take another"
-                    " snapshot after the node has restarted"
-                )
-            )
+            seen.set_exception(SnapshotFailedError(CANCELLED))
             return
         began = runtime.monotonic()
         try:

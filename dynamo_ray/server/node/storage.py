@@ -23,10 +23,7 @@ from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.errors import (
-    StorageError,
-    WriteFailedError,
-)
+from dynamo_ray.storage.errors import StorageError, WriteFailedError
 from dynamo_ray.storage.markers import mark_legacy
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
@@ -50,7 +47,9 @@ class NodeStorage(DurableLog):
         self.puts = RecentPuts(keep_ms, limits.remembered_puts, new_map)
         self.puts.remember(load_puts(disk).items())
         recovering.begin()
-        found = store.recover(self._remember, recovering.on_progress)
+        found = store.recover(
+            lambda key, before, after: self.puts.on_replayed(before, after), recovering.on_progress
+        )
         recovering.end(found.records, found.bytes)
         # The log is kept for `remember_s` anyway, so more frequent snapshots would free no space.
         super().__init__(disk, store, found, times.snapshot_s, times.remember_s / 10)
@@ -178,9 +177,6 @@ class NodeStorage(DurableLog):
     def close(self, has_unlogged: bool = False) -> None:
         with self._view_lock:  # another thread may be saving the view
             super().close(has_unlogged)
-
-    def _remember(self, key: bytes, before: bytes, after: bytes | None) -> None:
-        self.puts.on_replayed(before, after)
 
 
 def open_storage(

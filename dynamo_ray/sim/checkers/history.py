@@ -112,7 +112,6 @@ class RunConfig:
     n: int = 3
     r: int = 2
     w: int = 2
-    durability: str = "written"
     skew_ms: int = 0
     keep_us: int = 0  # nodes remember the put ids of replaced versions at least this long
 

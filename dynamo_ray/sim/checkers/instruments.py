@@ -5,12 +5,9 @@ The patches wrap the original functions, so production code needs no hooks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
 from functools import partial
-from itertools import chain
-from typing import Any, NoReturn
-from unittest.mock import patch
+from typing import Any
 
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.exact import gc
@@ -21,11 +18,9 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
-from dynamo_ray.core.replica.replica import MintedRow, Replica
-from dynamo_ray.native import compiled_node
+from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
-from dynamo_ray.server.coordinator.fast_path import fast_path_for
 from dynamo_ray.server.node import feature_gate, log_driver, snapshots
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
@@ -35,10 +30,10 @@ from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.checkers.witness import witness_of
-from dynamo_ray.sim.faults.releases import restrictions
+from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
-from dynamo_ray.storage.errors import AppendFailedError
+from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage.log import BorrowedLog
 from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.connections import Connection
@@ -56,56 +51,30 @@ SEGMENT_BYTES = 4096
 SLOW_US = 1000  # slower appends run in the log's thread, as large appends always do
 
 
-@contextmanager
-def installed(cluster: Hosts) -> Iterator[None]:
-    restricted = restrictions(cluster.current_level) if cluster.plan.is_mixed else []
-    with ExitStack() as stack:
-        # Install the release restrictions first, because the instruments must wrap them.
-        for where, new in chain(restricted, _instruments(cluster)):
-            stack.enter_context(patch.multiple(where, **new))
-        yield
-
-
-def _instruments(cluster: Hosts) -> Iterator[tuple[Any, dict[str, Any]]]:
+def install(patches: Patches, cluster: Hosts) -> None:
     plan = cluster.plan
-    yield Node, _machine(cluster)
-    yield Replica, _mints(cluster)
-    yield NodeStorage, _log(cluster)
-    yield NodeServer, _servers(cluster)
-    yield snapshots, _snapshots(cluster)
-    yield Housekeeping, _housekeeping(cluster)
-    yield ExactKeyDriver, _votes(cluster)
-    yield RegisterStore, _registers(cluster)
-    yield runtime, {"end_process": _exit_handler(cluster)}
+    if plan.is_mixed:  # first, because the instruments must wrap the restrictions
+        restrict(patches, cluster.current_level)
+    _report_events(patches, cluster)
+    _observe_nodes(patches, cluster)
+    _observe_logs(patches, cluster)
+    patches.set(runtime, end_process=lambda why: _current_node(cluster).fail(why))
     # Simulated states are small, so lower the size threshold to exercise delta records.
-    for module in (replicas, feature_gate):
-        yield module, {"DELTA_THRESHOLD": 0}
-    yield gc, {"ID_RETENTION_MS": plan.tombstone_ms}
-    yield locality, {"BUSY_RATE": plan.busy_rate}
-
-    def has_fast_path() -> bool:
-        return plan.native and cluster.current_level() == LATEST
-
-    yield (
-        nodes,
-        {
-            "NodeFastPath": _fast_path(cluster),
-            "compiled_node": lambda *args: compiled_node(*args) if has_fast_path() else None,
-        },
-    )
-    yield (
-        coordinators,
-        {"fast_path_for": lambda one: fast_path_for(one) if has_fast_path() else None},
-    )
+    patches.set(replicas, DELTA_THRESHOLD=0)
+    patches.set(feature_gate, DELTA_THRESHOLD=0)
+    patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms)
+    patches.set(locality, BUSY_RATE=plan.busy_rate)
     if plan.append_us > SLOW_US:
-        yield log_driver, {"INLINE_BYTES": 0}
+        patches.set(log_driver, INLINE_BYTES=0)
     if plan.real_storage:
-        original = Store.open
+        patches.set(Store, open=staticmethod(partial(Store.open, segment_bytes=SEGMENT_BYTES)))
 
-        def open_store(disk: Any, opening: Any) -> Store:
-            return original(disk, opening, segment_bytes=SEGMENT_BYTES)
+    def if_native(original: Any, *args: Any) -> Any:
+        return original(*args) if plan.native and cluster.current_level() == LATEST else None
 
-        yield Store, {"open": staticmethod(open_store)}
+    patches.wrap(nodes, "compiled_node")(if_native)
+    patches.wrap(coordinators, "fast_path_for")(if_native)
+    patches.set(nodes, NodeFastPath=_fast_path(cluster))
 
 
 def _current_node(cluster: Hosts) -> NodeHost:
@@ -114,31 +83,87 @@ def _current_node(cluster: Hosts) -> NodeHost:
     return host
 
 
-def _machine(cluster: Hosts) -> dict[str, Any]:
-    def reporting(name: str, event: str) -> Any:
-        action = getattr(Node, name)
+def _report_events(patches: Patches, cluster: Hosts) -> None:
+    def report(event: str, original: Any, *args: Any) -> Any:
+        result = original(*args)
+        cluster.fire_event(_current_node(cluster).name, event)
+        return result
 
-        def on_event(self: Node, *args: Any) -> Any:
-            out = action(self, *args)
-            cluster.fire_event(_current_node(cluster).name, event)
-            return out
-
-        return on_event
-
-    events = {"on_published": "published", "on_granted": "granted", "on_votes_synced": "voted"}
-    return {name: reporting(name, one) for name, one in events.items()}
+    patches.wrap(Node, "on_published")(partial(report, "published"))
+    patches.wrap(Node, "on_granted")(partial(report, "granted"))
+    patches.wrap(Node, "on_votes_synced")(partial(report, "voted"))
+    patches.wrap(RegisterStore, "begin")(partial(report, "noted"))
 
 
-def _mints(cluster: Hosts) -> dict[str, Any]:
-    original = Replica._mint_one
+def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
+    @patches.wrap(NodeServer, "__init__")
+    def new_server(original: Any, self: NodeServer, *args: Any) -> None:
+        original(self, *args)
+        witness_of(_current_node(cluster)).on_start(self)
 
-    def mint_one(self: Replica, mint: Mint, row: int, *more: Any) -> MintedRow:
+    @patches.wrap(NodeServer, "on_view")
+    def on_view(original: Any, self: NodeServer, ring_changed: bool) -> None:
+        original(self, ring_changed)
+        _current_node(cluster).on_view()
+
+    @patches.wrap(Replica, "_mint_one")
+    def mint_one(original: Any, self: Replica, mint: Mint, row: int, *more: Any) -> Any:
         states, key = self.maps[mint.partitions[row]], mint.keys[row]
         before, minted = states.get(key), original(self, mint, row, *more)
         witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
 
-    return {"_mint_one": mint_one}
+    @patches.wrap(ExactKeyDriver, "persist")
+    def persist(original: Any, self: ExactKeyDriver, record: PersistVotes) -> None:
+        if cluster.plan.is_mixed:
+            witness_of(_current_node(cluster)).check_votes(record)
+        original(self, record)
+
+    @patches.wrap(Housekeeping, "check_usage")
+    def check_usage(original: Any, self: Housekeeping, now_s: float) -> None:
+        original(self, now_s)
+        if shortage := _current_node(cluster).shortage:
+            used, space = SHORTAGES[shortage]
+            self._node.admission.memory.on_sample(used, 0, 100)
+            self._node.admission.disk.on_sample(space)
+
+
+def _observe_logs(patches: Patches, cluster: Hosts) -> None:
+    @patches.wrap(NodeStorage, "append")
+    def append(original: Any, self: NodeStorage, batch: Sequence[Persist]) -> Any:
+        host = _current_node(cluster)
+        rows = witness_of(host).on_submit(batch)
+        problem = original(self, batch)
+        if problem is None:
+            witness_of(host).on_logged(rows)
+            cluster.fire_event(host.name, "appended")
+        else:
+            witness_of(host).on_append_failed(problem.cut_back)
+        return problem
+
+    @patches.wrap(NodeStorage, "sync")
+    def sync(original: Any, self: NodeStorage) -> None:
+        host = _current_node(cluster)
+        covered = dict(host.witness.logged)  # appends during the fsync need not become durable
+        original(self)
+        host.witness.synced = covered
+        cluster.fire_event(host.name, "synced")
+
+    @patches.wrap(NodeStorage, "new_incarnation")
+    def new_incarnation(original: Any, self: NodeStorage, now_ms: int) -> Any:
+        if incarnation := original(self, now_ms):
+            cluster.fire_event(_current_node(cluster).name, "incarnation")
+        return incarnation
+
+    @patches.wrap(NodeStorage, "begin_level")
+    def begin_level(original: Any, self: NodeStorage, level: int) -> Any:
+        witness_of(_current_node(cluster)).check_level(level, "begins")
+        return original(self, level)
+
+    @patches.wrap(snapshots, "copy_slice")
+    def copy_slice(original: Any, source: Any, partition: int, keys: list[bytes]) -> Any:
+        witness_of(_current_node(cluster)).on_snapshot_slice(partition)
+        return original(source, partition, keys)
 
 
 def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
@@ -198,109 +223,3 @@ def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
             return at
 
     return WatchedFastPath
-
-
-def _log(cluster: Hosts) -> dict[str, Any]:
-    append, sync, renew = NodeStorage.append, NodeStorage.sync, NodeStorage.new_incarnation
-    begin_level = NodeStorage.begin_level
-
-    def on_append(self: NodeStorage, batch: Sequence[Persist]) -> AppendFailedError | None:
-        host = _current_node(cluster)
-        rows = witness_of(host).on_submit(batch)
-        problem = append(self, batch)
-        if problem is None:
-            witness_of(host).on_logged(rows)
-            cluster.fire_event(host.name, "appended")
-        else:
-            witness_of(host).on_append_failed(problem.cut_back)
-        return problem
-
-    def on_sync(self: NodeStorage) -> None:
-        host = _current_node(cluster)
-        covered = witness_of(host).on_sync()
-        sync(self)
-        witness_of(host).on_synced(covered)
-        cluster.fire_event(host.name, "synced")
-
-    def on_renew(self: NodeStorage, now_ms: int) -> bytes:
-        incarnation = renew(self, now_ms)
-        if incarnation:
-            cluster.fire_event(_current_node(cluster).name, "incarnation")
-        return incarnation
-
-    def on_level(self: NodeStorage, level: int) -> bool:
-        witness_of(_current_node(cluster)).check_level(level, "begins")
-        return begin_level(self, level)
-
-    return {
-        "append": on_append,
-        "sync": on_sync,
-        "new_incarnation": on_renew,
-        "begin_level": on_level,
-    }
-
-
-def _servers(cluster: Hosts) -> dict[str, Any]:
-    begin, on_view = NodeServer.__init__, NodeServer.on_view
-
-    def __init__(self: NodeServer, *args: Any) -> None:
-        begin(self, *args)
-        witness_of(_current_node(cluster)).on_start(self)
-
-    def on_other_view(self: NodeServer, ring_changed: bool) -> None:
-        on_view(self, ring_changed)
-        _current_node(cluster).on_view()
-
-    return {"__init__": __init__, "on_view": on_other_view}
-
-
-def _votes(cluster: Hosts) -> dict[str, Any]:
-    original = ExactKeyDriver.persist
-
-    def persist(self: ExactKeyDriver, record: PersistVotes) -> None:
-        if cluster.plan.is_mixed:
-            witness_of(_current_node(cluster)).check_votes(record)
-        original(self, record)
-
-    return {"persist": persist}
-
-
-def _registers(cluster: Hosts) -> dict[str, Any]:
-    original = RegisterStore.begin
-
-    def begin(self: RegisterStore) -> None:
-        original(self)
-        cluster.fire_event(_current_node(cluster).name, "noted")
-
-    return {"begin": begin}
-
-
-def _snapshots(cluster: Hosts) -> dict[str, Any]:
-    original = snapshots.copy_slice
-
-    def copy_slice(source: Any, partition: int, keys: list[bytes]) -> Any:
-        witness_of(_current_node(cluster)).on_snapshot_slice(partition)
-        return original(source, partition, keys)
-
-    return {"copy_slice": copy_slice}
-
-
-def _housekeeping(cluster: Hosts) -> dict[str, Any]:
-    original = Housekeeping.check_usage
-
-    def check_usage(self: Housekeeping, now_s: float) -> None:
-        original(self, now_s)
-        if shortage := _current_node(cluster).shortage:
-            used, space = SHORTAGES[shortage]
-            self._node.admission.memory.on_sample(used, 0, 100)
-            self._node.admission.disk.on_sample(space)
-
-    return {"check_usage": check_usage}
-
-
-def _exit_handler(cluster: Hosts) -> Any:
-    def end_process(why: str) -> NoReturn:
-        _current_node(cluster).fail(why)
-        raise AssertionError
-
-    return end_process

@@ -12,8 +12,9 @@ indirectly. A state's clock must cover exactly the closure of the state's versio
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from functools import reduce
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
@@ -81,10 +82,7 @@ class KeyOracle:
 
     def pruned_dots(self) -> set[Dot]:
         """Return the dots that a clock of this key may lack because of garbage collection."""
-        found: set[Dot] = set()
-        for one in self.reaped:
-            found |= self.covered(decode(one.before).clock)
-        return found
+        return {dot for one in self.reaped for dot in self.covered(decode(one.before).clock)}
 
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
         """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
@@ -460,13 +458,8 @@ def is_zombie_read(history: History, read: Read) -> bool:
     return read.r == 1 and any(read.invoked <= at <= read.ended for at in answers)
 
 
-def _merged(states: Iterable[bytes]) -> list[Version]:
-    merged: bytes | None = None
-    for state in states:
-        merged = state if merged is None else merge(merged, state)
-    if merged is None:
-        return []
-    whole = decode(merged)
+def _merged(states: Collection[bytes]) -> list[Version]:
+    whole = decode(reduce(merge, states)) if states else State()
     hidden = hidden_puts(whole)
     return [version for version in whole.versions if version.put_id not in hidden]
 

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.exact import OPERATIONS, Kind, Outcome
+from dynamo_ray.core.messages.exact import OPERATIONS, Kind
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.sim.checkers.history import OK, History, Read, Write, decode
-from dynamo_ray.sim.checkers.linearizable import NoResult
+from dynamo_ray.sim.checkers.linearizable import CHANGING
 from dynamo_ray.sim.checkers.ordinary_keys import (
     KeyOracle,
     Oracle,
@@ -34,12 +34,6 @@ def check_prefixes(
     failures: Iterable[str],
     q: int,
 ) -> tuple[Verdict, ...]:
-    return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(failures))
-
-
-def _keys_found(
-    history: History, exact: ExactHistory, pages: Iterable[PageRequest], q: int
-) -> Verdict:
     ordinary = PageChecker(Oracle(history))
     evidence: list[str] = []
     for page in pages:
@@ -54,7 +48,9 @@ def _keys_found(
                 for key, text in _wrong_exact(page, exact.of)
                 if partition_of(key, q) not in exact.lost
             )
-    return Verdict("keys_found", tuple(evidence[:20]))
+    return Verdict("keys_found", tuple(evidence[:20])), Verdict(
+        "prefixes_answered", tuple(failures)
+    )
 
 
 def _name(page: PageRequest) -> str:
@@ -153,7 +149,8 @@ def _wrong_exact(
     for key in sorted({*history, *page.done.keys}):
         if not page.covers(key):
             continue
-        begun = [one for one in history.get(key, ()) if _may_be_done(one, page)]
+        calls = history.get(key, ())
+        begun = [one for one in calls if one.called <= page.ended and one.end in CHANGING]
         puts = [one for one in begun if OPERATIONS[one.kind].takes_value]
         ends = [one for one in begun if one.kind is Kind.DELETE or one.ttl_ms]
         if key not in page.done.keys:
@@ -162,14 +159,6 @@ def _wrong_exact(
                 yield key, f"omits {key!r}, which was put and not deleted"
         elif not puts or any(_is_last(one, puts, page) for one in ends if one.kind is Kind.DELETE):
             yield key, f"lists {key!r}, which had no value"
-
-
-def _may_be_done(one: ExactCall, page: PageRequest) -> bool:
-    return one.called <= page.ended and one.end in (
-        Outcome.DONE,
-        NoResult.UNKNOWN,
-        NoResult.IN_TIME,
-    )
 
 
 def _is_last(one: ExactCall, others: Iterable[ExactCall], page: PageRequest) -> bool:

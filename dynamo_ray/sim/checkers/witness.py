@@ -77,9 +77,6 @@ class Witness:
         kept = {key: without_reaped(state, logged.get(key)) for key, state in synced.items()}
         return {key: state for key, state in kept.items() if state is not None}
 
-    def on_owned(self, partitions: frozenset[int]) -> None:
-        self.ever_owned |= partitions
-
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
         self._is_intact = self._is_intact and not power_loss
@@ -248,11 +245,8 @@ class Witness:
                 for key, state in self._unlogged
             }
         row = row._replace(state=row.state and apply_record(held, row.state))
-        if (
-            held is not None
-            and row.partition in host.replica.owned
-            and _has_shrunk(held, row.state)
-        ):
+        is_owner = row.partition in host.replica.owned
+        if is_owner and held is not None and (row.state is None or not has_seen(row.state, held)):
             peers = [peer for peer in host.peers.values() if peer.is_member]
             others = {p.name: p.witness.logged.get(row.key) for p in peers}
             limit_ms = host.wall_ms - int(host.settings.times.grace_s * 1000)
@@ -261,7 +255,7 @@ class Witness:
         was_hinted = self._hinted.pop(row.key, b"")
         if row.state is None:
             self.logged.pop(row.key, None)
-            if row.partition not in host.replica.owned:
+            if not is_owner:
                 if held is not None:
                     self._deleted[row.key] = held
                 if was_hinted or row.partition in self.ever_owned:
@@ -270,10 +264,10 @@ class Witness:
         self.logged[row.key] = row.state
         if row.hints:
             self._hinted[row.key] = row.hints
-            if row.partition not in host.replica.owned:
+            if not is_owner:
                 self._as_stand_in[row.key] = row.state
         history.on_logged(host.name, host.now_us, row.key, row.state, not host.is_zombie)
-        is_ours = row.partition in host.replica.owned or row.partition in self.ever_owned
+        is_ours = is_owner or row.partition in self.ever_owned
         if not is_ours and not row.hints and not host.node.target.must_keep(row.partition):
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.violation("hints", text)
@@ -305,13 +299,6 @@ class Witness:
         if key in self._hinted and partition in host.replica.owned:
             return self._as_stand_in.get(key)
         return None
-
-    def on_sync(self) -> dict[bytes, bytes]:
-        """Return the {key: state} map that an fsync would make durable if it started now."""
-        return dict(self.logged)
-
-    def on_synced(self, covered: dict[bytes, bytes]) -> None:
-        self.synced = covered
 
     def check_reply(self, request: Any, message: Any) -> None:
         """Check that the node logged the states in its reply `message` before it sent the reply."""
@@ -399,10 +386,6 @@ def has_seen(state: bytes, other: bytes) -> bool:
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))
-
-
-def _has_shrunk(before: bytes, after: bytes | None) -> bool:
-    return after is None or not has_seen(after, before)
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:

@@ -111,8 +111,8 @@ def _no_undo() -> None:
     """Do nothing. This is the undo function of faults that need no undoing."""
 
 
-def _join(cluster: SimCluster) -> Undo | None:
-    if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0]):
+def _join(cluster: SimCluster, instead_of: NodeHost | None = None) -> Undo | None:
+    if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0], instead_of):
         return None
     del cluster.newcomers[0]
     return _no_undo
@@ -124,21 +124,17 @@ def _replace(cluster: SimCluster, host: NodeHost) -> Undo | None:
     before = host.witness.kept
     if host.up:
         host.stop()
-    if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
+    if not _join(cluster, instead_of=host):
         host.start()
         return None
-    del cluster.newcomers[0]
     host.ended = True
     host.witness.record_lost(before)
     return _no_undo
 
 
 def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
-    if not cluster.newcomers or not host.up:
+    if not host.up or not _join(cluster, instead_of=host):
         return None
-    if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
-        return None
-    del cluster.newcomers[0]
     host.is_zombie = True
     host.witness.record_lost(host.witness.kept)
     return _no_undo
@@ -147,10 +143,7 @@ def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
 def _stop(host: Host, power_loss: bool) -> Undo | None:
     if not host.up:
         return None
-    if isinstance(host, NodeHost):
-        host.stop(power_loss)
-    else:
-        host.stop()
+    host.stop(power_loss)
     return host.start_again
 
 
@@ -174,11 +167,7 @@ def _slow_down(host: Host) -> Undo | None:
     if process is None or not host.up:
         return None
     process.callback_s = host.world.stream("processors").choice(CALLBACK_S)
-
-    def undo() -> None:
-        process.callback_s = 0.0
-
-    return undo
+    return partial(setattr, process, "callback_s", 0.0)
 
 
 def _cut(cluster: SimCluster, pairs: Sequence[tuple[str, str]]) -> Undo:

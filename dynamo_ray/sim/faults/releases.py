@@ -25,29 +25,22 @@ from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node import storage
-from dynamo_ray.server.node.register_store import open_registers
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.network import message_of
+from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.markers import mark_legacy
 
+_FOR_EXACT_KEYS = ClientExact, Operate, Vote, RecoverRegisters, TransferRegisters, Forget
 MIN_LEVELS: Mapping[int, Level] = {
-    **dict.fromkeys(
-        [
-            one.KIND
-            for one in (ClientExact, Operate, Vote, RecoverRegisters, TransferRegisters, Forget)
-        ],
-        Level.EXACT,
-    ),
+    **{one.KIND: Level.EXACT for one in _FOR_EXACT_KEYS},
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
     FetchExact.KIND: Level.QUORUM_READS,
     **dict.fromkeys([ClientPoll.KIND, Poll.KIND], Level.MORE_EXACT),
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
 }
-ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
+ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
-Patches = list[tuple[Any, dict[str, Any]]]
 
 
 class OldReleaseError(Exception):
@@ -79,46 +72,46 @@ def is_old_format(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
-def restrictions(get_level: Callable[[], int]) -> Patches:
-    """Return the monkey patches that make the server code act like earlier releases.
+def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
+    """Patch the server code so that it acts like earlier releases.
 
-    Each patch is a pair: a class or module, and the {name: replacement} attributes to set on it.
     `get_level` returns the feature level of the simulated process that is currently running.
     """
-    handle, join, announce, start_voting = (
-        Member.handle,
-        Member.join,
-        NodeServer.announce,
-        NodeServer.start_voting,
-    )
-    status, begin = NodeServer.summary, NodeServer.__init__
 
-    def on_message(self: Member, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
+    @patches.wrap(Member, "handle")
+    def handle(original: Any, self: Member, sender: Any, call: int, kind: int, fields: Any) -> None:
         refused = refusal(get_level(), kind, fields)
         if refused is None:
-            handle(self, connection, call, kind, fields)
+            original(self, sender, call, kind, fields)
         else:
-            reply_to(connection, call, Refused.KIND, to_fields(refused))
+            reply_to(sender, call, Refused.KIND, to_fields(refused))
 
-    def published(record: MemberRecord) -> MemberRecord:
+    def publish(original: Any, self: Member, record: MemberRecord) -> None:
         shown = get_level() if get_level() >= Level.PUBLISHED else 0
-        return replace(record, revision=shown * REVISIONS + record.revision % REVISIONS)
+        original(self, replace(record, revision=shown * REVISIONS + record.revision % REVISIONS))
 
-    def restricted_status(self: NodeServer) -> dict[str, Any]:
+    patches.wrap(Member, "join")(publish)
+    patches.wrap(NodeServer, "announce")(publish)
+
+    @patches.wrap(NodeServer, "summary")
+    def summary(original: Any, self: NodeServer) -> dict[str, Any]:
         since = {"lane": Level.DELTAS, "exact": Level.EXACT}
         hidden = {name for name, level in since.items() if get_level() < level}
-        return {name: one for name, one in status(self).items() if name not in hidden}
+        return {name: one for name, one in original(self).items() if name not in hidden}
 
-    def may_vote(self: NodeServer) -> None:
+    @patches.wrap(NodeServer, "start_voting")
+    def start_voting(original: Any, self: NodeServer) -> None:
         if get_level() >= Level.EXACT:
-            start_voting(self)
+            original(self)
 
-    def new_server(self: NodeServer, *args: Any) -> None:
-        begin(self, *args)
+    @patches.wrap(NodeServer, "__init__")
+    def new_server(original: Any, self: NodeServer, *args: Any) -> None:
+        original(self, *args)
         if get_level() < Level.DELTAS:
             self.node.replica.delta_threshold = sys.maxsize
 
-    def opened(disk: Disk, is_founder: bool = True) -> None:
+    @patches.wrap(storage, "mark_legacy")
+    def opened(original: Any, disk: Disk, is_founder: bool = True) -> None:
         level, known = get_level(), identities.load(disk)
         if known is not None and known.level > level:
             raise OldReleaseError(
@@ -127,23 +120,9 @@ def restrictions(get_level: Callable[[], int]) -> Patches:
             )
         if level >= Level.EXACT:
             # The first release with exact keys ignored the other nodes' releases when it joined.
-            mark_legacy(disk, is_founder or level < Level.PUBLISHED)
+            original(disk, is_founder or level < Level.PUBLISHED)
 
-    def registers_of(data_dir: str, *args: Any) -> Any:
+    @patches.wrap(nodes, "open_registers")
+    def registers_of(original: Any, data_dir: str, *args: Any) -> Any:
         has_one = get_level() >= Level.EXACT
-        return open_registers(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)
-
-    return [
-        (Member, {"handle": on_message, "join": lambda self, one: join(self, published(one))}),
-        (
-            NodeServer,
-            {
-                "__init__": new_server,
-                "announce": lambda self, one: announce(self, published(one)),
-                "summary": restricted_status,
-                "start_voting": may_vote,
-            },
-        ),
-        (storage, {"mark_legacy": opened}),
-        (nodes, {"open_registers": registers_of}),
-    ]
+        return original(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)

@@ -44,7 +44,6 @@ class Network:
         self.world = world
         self.link_quality = link_quality
         self.rng = world.stream("network")
-        self.received = 0
         self._streams: dict[Stream, None] = {}
         self._listeners: dict[Address, SimListener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
@@ -76,12 +75,8 @@ class Network:
 
     def _release(self) -> None:
         for stream in list(self._streams):
-            is_cut = self._cuts[stream.host, stream.other.host]
-            if (
-                stream.has_held
-                and not is_cut
-                and self.rng.random() >= self.link_quality.kept_by_cut
-            ):
+            is_healed = stream.has_held and not self._cuts[stream.host, stream.other.host]
+            if is_healed and self.rng.random() >= self.link_quality.kept_by_cut:
                 self._break(stream)
         held, self._held = self._held, []
         for action in held:
@@ -235,14 +230,8 @@ class Stream(asyncio.Transport):
     def set_protocol(self, protocol: Any) -> None:
         self._protocol = protocol
 
-    def get_protocol(self) -> Any:
-        return self._protocol
-
     def is_closing(self) -> bool:
         return self._is_closing
-
-    def is_reading(self) -> bool:
-        return self._is_reading
 
     def pause_reading(self) -> None:
         self._is_reading = False
@@ -327,7 +316,6 @@ class Stream(asyncio.Transport):
                     self._end(what)
                 return
             self._world.add_to_digest(what)
-            self._network.received += 1
             self.other._on_read(len(what))
             if not self._is_closing:
                 self._receive(what)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
 from random import Random
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -14,13 +13,30 @@ from dynamo_ray.client import arguments
 from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
 from dynamo_ray.server.node import housekeeping
-from dynamo_ray.sim.virtual.computers import Computer, FolderHandle, open_folder
+from dynamo_ray.sim.virtual.computers import Computer, open_folder
 from dynamo_ray.sim.virtual.threads import Answer, Event, Lock, call_in_loop
 from dynamo_ray.sim.virtual.world import EPOCH_S, Executor, KilledError, Process, World
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.wire.tls import encryption
 
 MEMORY_BYTES = 4 << 30
+RESIDENT_BYTES = 64 << 20
+
+
+class Patches(ExitStack):
+    """Monkey patches that are undone at the end of a `with` block."""
+
+    def set(self, where: Any, **replacements: Any) -> None:
+        self.enter_context(patch.multiple(where, **replacements))
+
+    def wrap(self, where: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+        """Decorate a replacement for `where.name`, which gets the original as first argument."""
+        original = getattr(where, name)
+
+        def install(wrapper: Callable[..., Any]) -> None:
+            self.set(where, **{name: lambda *args, **named: wrapper(original, *args, **named)})
+
+        return install
 
 
 @contextmanager
@@ -29,20 +45,19 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
 
     Files are stored on the simulated disks of `computers`, or on the real disk if that is None.
     """
-    replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world)}
-    replaced[host] = {"memory": lambda: MEMORY_BYTES, "resident": _resident}
-    replaced[housekeeping] = {"resident": _resident}
-    # The resource usage of the real process would make runs non-deterministic.
-    replaced[process_metrics.ProcessMetrics] = {"metrics": lambda self: {}}
-    replaced[encryption] = {"_known": {}}
-    if computers is not None:
-        replaced[disks] = _disks(world, computers)
-        replaced[runtime]["end_process"] = partial(_end_process, world)
     arguments._put_ids.clear()
-    with ExitStack() as stack:
-        stack.callback(arguments._put_ids.clear)
-        for where, new in replaced.items():
-            stack.enter_context(patch.multiple(where, **new))
+    with Patches() as patches:
+        patches.callback(arguments._put_ids.clear)
+        patches.set(runtime, **_runtime(world))
+        patches.set(host, memory=lambda: MEMORY_BYTES, resident=lambda: RESIDENT_BYTES)
+        patches.set(housekeeping, resident=lambda: RESIDENT_BYTES)
+        # The resource usage of the real process would make runs non-deterministic.
+        patches.set(process_metrics.ProcessMetrics, metrics=lambda self: {})
+        patches.set(encryption, _known={})
+        if computers is not None:
+            patches.set(disks, disk_at=lambda path: open_folder(computers, _running(world), path))
+            patches.set(disks, boot_id=lambda: computers[_running(world).host].boot_id())
+            patches.set(runtime, end_process=partial(_end_process, world))
         yield
 
 
@@ -87,17 +102,6 @@ def _end_process(world: World, why: str) -> NoReturn:
     world.problems.append(f"{process.name} at {world.now:.6f} s exited with a fatal error: {why}")
     process.kill()
     raise KilledError
-
-
-def _disks(world: World, computers: dict[str, Computer]) -> dict[str, Any]:
-    def disk_at(folder: Path) -> FolderHandle:
-        return open_folder(computers, _running(world), folder)
-
-    return {"disk_at": disk_at, "boot_id": lambda: computers[_running(world).host].boot_id()}
-
-
-def _resident() -> int:
-    return 64 << 20
 
 
 def _running(world: World) -> Process:

@@ -50,7 +50,6 @@ class Answer:
     """A simulated `concurrent.futures.Future`, on which a simulated thread can block."""
 
     def __init__(self, threads: Threads) -> None:
-        self._threads = threads
         self._is_done = Event(threads)
         self._result: Any = None
         self._error: BaseException | None = None

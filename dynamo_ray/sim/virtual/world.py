@@ -18,6 +18,7 @@ from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from random import Random
 from struct import Struct
 from typing import Any, Protocol, TypeVar
@@ -37,28 +38,20 @@ START_S = 5e-5  # the maximum delay before a thread starts, or resumes after a w
 _TIME = Struct("d")
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class ScheduledCall:
     """A scheduled callback. It also serves as the cancellable handle that asyncio expects."""
 
-    __slots__ = ("_when", "args", "callback", "context", "process")
-
-    def __init__(
-        self, process: Process | None, callback: Any, args: Any, context: Any, when: float
-    ) -> None:
-        self.process = process
-        self.callback = callback
-        self.args = args
-        self.context = context
-        self._when = when
+    process: Process | None
+    callback: Any
+    args: Any
+    context: Any = None
 
     def cancel(self) -> None:
         self.callback = self.args = self.context = None
 
     def cancelled(self) -> bool:
         return self.callback is None
-
-    def when(self) -> float:
-        return self._when
 
 
 class World:
@@ -87,25 +80,22 @@ class World:
         """Mix `content` and the current virtual time into the digest that identifies this run."""
         self.digest = crc32(content, crc32(_TIME.pack(self.now), self.digest))
 
-    def entry(self, process: Process | None, callback: Any, *args: Any) -> ScheduledCall:
-        return ScheduledCall(process, callback, args, None, self.now)
-
     def soon(
         self, process: Process | None, callback: Any, *args: Any, context: Any = None
     ) -> ScheduledCall:
         """Schedule a callback to run after all callbacks that are already ready."""
-        entry = ScheduledCall(process, callback, args, context, self.now)
+        entry = ScheduledCall(process, callback, args, context)
         self._ready.append(entry)
         return entry
 
     def next(self, callback: Any, *args: Any) -> None:
         """Schedule a callback to run immediately after the current one, ahead of all others."""
-        self._ready.appendleft(ScheduledCall(None, callback, args, None, self.now))
+        self._ready.appendleft(ScheduledCall(None, callback, args))
 
     def at(
         self, when: float, process: Process | None, callback: Any, *args: Any, context: Any = None
     ) -> ScheduledCall:
-        entry = ScheduledCall(process, callback, args, context, when)
+        entry = ScheduledCall(process, callback, args, context)
         self._count += 1
         heapq.heappush(self._timers, (when, self._count, entry))
         return entry
@@ -339,17 +329,13 @@ class Process(asyncio.AbstractEventLoop):
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
         return self.world.soon(self, callback, *args, context=context)
 
-    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
-        return self.world.soon(self, callback, *args, context=context)
+    call_soon_threadsafe = call_soon
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        at = when - self.monotonic_offset_s
-        entry = self.world.at(at, self, callback, *args, context=context)
-        entry._when = when
-        return entry
+        return self.world.at(when - self.monotonic_offset_s, self, callback, *args, context=context)
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -522,7 +508,7 @@ class Threads:
         if process.is_dead:
             return
         if process.is_paused:
-            process.due.append(self._world.entry(None, self._resume, thread))
+            process.due.append(ScheduledCall(None, self._resume, (thread,)))
             return
         self._world.enter(process)
         if thread.has_begun or not thread.future.cancelled():

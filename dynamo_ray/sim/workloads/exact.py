@@ -108,8 +108,8 @@ class ExactHistory:
     def verdicts(self, steps: int = STEPS_MAX) -> tuple[Verdict, ...]:
         evidence = []
         for key, requests in self.of.items() if self.must_hold else ():
-            history = [one.operation() for one in requests if _is_informative(one)]
-            result = check_history(history, steps)
+            informative = (one for one in requests if one.kind is not Kind.GET or one.is_done)
+            result = check_history(map(ExactCall.operation, informative), steps)
             self.undecided += result.finding is Finding.UNDECIDED
             if result.finding is Finding.WRONG:
                 self.wrong.append(key)
@@ -124,10 +124,6 @@ class ExactHistory:
         done = [one for one in calls if isinstance(one.end, Outcome)]
         by_redis = sum(one.is_redis for one in done)
         return ExactCounts(len(calls), len(done), self.undecided, len(self.lost), by_redis)
-
-
-def _is_informative(request: ExactCall) -> bool:
-    return request.kind is not Kind.GET or request.is_done
 
 
 class ExactWorker(Worker):

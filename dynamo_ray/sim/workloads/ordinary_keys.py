@@ -101,7 +101,8 @@ class Workload:
         read = await self._read(worker, key)
         if read.outcome != OK:
             return
-        held = seen_elements(read.state)
+        siblings = values(decode(read.state)) if read.state is not None else ()
+        held = {one for sibling in siblings for one in elements(sibling)}
         if style == "cart" and held and worker.rng.random() < 0.3:
             gone = worker.rng.choice(sorted(held))
             held, change = held - {gone}, b"-" + gone
@@ -127,13 +128,6 @@ class Workload:
         for write in writes:
             write.w, write.strict = writes[0].w, writes[0].strict
         await self._put(worker, *writes)
-
-
-def seen_elements(state: bytes | None) -> set[bytes]:
-    found: set[bytes] = set()
-    for value in values(decode(state)) if state is not None else ():
-        found |= elements(value)
-    return found
 
 
 def draw_keys(plan: Plan, rng: Random) -> list[bytes]:
