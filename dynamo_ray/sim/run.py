@@ -43,6 +43,8 @@ FAULTS_S_MAX = 120.0
 SETTLE_S_MAX = 30.0
 UPGRADE_S_MAX = 120.0
 MIXED = "mixed"  # the workload with ordinary keys, exact keys, prefix queries and Redis clients
+# The names that some fields of `Plan` had in earlier releases.
+OLD_FIELDS = dict(weather="link_quality", leases="inline_serving", fold_period="compaction_period")
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +189,10 @@ class Run(ExitStack):
             add_on.final_check()
         self.prefixes.final_check()
 
+    def calm(self) -> None:
+        """Run the recovery phase. An alias of `heal`, kept for compatibility."""
+        self.heal()
+
     def _read_all(self, name: str) -> bool:
         """Read every key from all its owners. Return whether that worked and the cluster idles."""
         reads = [Read("reader", key, self.plan.n, False, 0) for key in self.keys]
@@ -285,6 +291,8 @@ def run_seed(
     given. `changes` overrides fields of the plan. If `ladder` is True, a failed run is repeated to
     draw a sequence diagram of its messages.
     """
+    schedule = changes.pop("tape", schedule)  # its name in earlier releases
+    changes = {OLD_FIELDS.get(name, name): value for name, value in changes.items()}
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
     if changes:
