@@ -37,7 +37,7 @@ with silent_interrupt():
     from .monitor import logs, metrics, staleness, status, top, ui
     from .nodes import coordinator, node, ring
     from .registration import command, group, remember_target
-    from .render import log, show
+    from .render import log
     from .repair import backup, directories, repair, verify
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
@@ -53,7 +53,7 @@ def _application(typed: str = "") -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    remember_target(application, _show_version)
+    remember_target(application)
     _add_commands(application)
     # Typer would spend most of a short command's time on building the parsers of the others.
     if chosen := [one for one in application.registered_commands if one.name == typed]:
@@ -62,10 +62,10 @@ def _application(typed: str = "") -> typer.Typer:
 
 
 def _add_commands(application: typer.Typer) -> None:
-    def add_group(panel: str, name: str, help: str, *functions: Any, **renamed: Any) -> Any:
+    def add_group(panel: str, name: str, help: str, *functions: Any) -> Any:
         inner = typer.Typer(cls=Group, no_args_is_help=True, help=help) if help else typer.Typer()
-        for word, function in ({one.__name__: one for one in functions} | renamed).items():
-            command(inner, function, word)
+        for function in functions:
+            command(inner, function)
         application.add_typer(inner, name=name, rich_help_panel=panel)
         return inner
 
@@ -89,26 +89,13 @@ def _add_commands(application: typer.Typer) -> None:
     add_group(
         DIRECTORIES, "data", about, directories.inspect, directories.verify, directories.repair
     )
-    add_group(
-        BACKUPS,
-        "backup",
-        "Create, list, verify or restore backups of a cluster.",
-        create=backup.create,
-        list=backup.show_list,
-        verify=backup.verify,
-        restore=backup.restore,
-    )
+    about = "Create, list, verify or restore backups of a cluster."
+    add_group(BACKUPS, "backup", about, backup.create, backup.list_, backup.verify, backup.restore)
     add(KEYS, get.get, put.put, delete.delete, list_keys.keys, *exact.COMMANDS)
     add(KEYS, lock.lock, load.load, dump.dump)
     add(DEMO, demo.demo, version.version)
     about = "Test a simulated cluster under injected faults."
     add_group(DEMO, "sim", about, sim.run, sim.soak)
-
-
-def _show_version() -> None:
-    from dynamo_ray import __version__
-
-    show(f"dynamo-ray {__version__}")
 
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:

@@ -8,7 +8,7 @@ options for Typer. The group's PANEL is the title of its section in `--help`.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 
@@ -17,16 +17,17 @@ from dynamo_ray.profiles.lookup import known_clusters
 
 TTL_MAX_S = 100 * 366 * 24 * 3600  # copied from the library, which is slow to import
 
-# Marks a parameter that accepts "", as a script passes for an unset variable. Use it only where
-# an empty value cannot make the command modify something that the user did not name.
-EMPTY = "may be empty"
 QUORUM, EXACT_KEYS = "Quorum", "Exact keys"
 
 
 def option(
     help: str, *names: str, default: Any = None, empty: bool = False, **settings: Any
 ) -> Any:
-    """Declare a Typer option. If `empty` is true, the option accepts an empty string."""
+    """Declare a Typer option. If `empty` is true, the option accepts an empty string.
+
+    Scripts pass "" for an unset variable, so allow it only where it cannot make the command modify
+    something that the user did not name.
+    """
     info: Any = typer.Option(default, *names, help=help, **settings)
     info.may_be_empty = empty
     return info
@@ -40,6 +41,10 @@ def argument(help: str, default: Any = None, empty: bool = False, **settings: An
     info: Any = typer.Argument(default, help=help, **settings)
     info.may_be_empty = empty
     return info
+
+
+def required(metavar: str, help: str, **settings: Any) -> Any:
+    return argument(help, ..., metavar=metavar, **settings)
 
 
 def running_names(incomplete: str) -> list[str]:
@@ -124,11 +129,7 @@ NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_na
 JSON = flag("Print the result as JSON.", "--json")
 NO_KEY = "missing KEY; specify a key, or --prefix TEXT for all keys that begin with TEXT"
 ONE_KEY = argument("The key, as text.", metavar="KEY", empty=True)
-Key = Annotated[
-    str,
-    typer.Argument(metavar="KEY", help="The key, as text."),
-    EMPTY,  # the cluster checks the key
-]
+KEY = required("KEY", "The key, as text.", empty=True)  # the cluster checks the key
 
 
 def key_bytes(key: str) -> bytes:

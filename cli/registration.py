@@ -8,14 +8,16 @@ import re
 from collections.abc import Callable, Coroutine
 from dataclasses import fields, is_dataclass, replace
 from functools import cache, wraps
-from typing import Annotated, Any, get_type_hints
+from typing import Any, get_type_hints
 
 import typer
+
+import dynamo_ray
 
 from .completion import completer_for
 from .help import Command, Group
 from .interrupts import silent_interrupt
-from .options import EMPTY, Target, known_names
+from .options import Target, flag, known_names
 
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
 # Lets negative numbers through as arguments. _StrictArguments still rejects unknown options.
@@ -29,7 +31,7 @@ class _StrictArguments:
     This guards against unset shell variables: `stop "$NAME"` must not act like a plain `stop`.
     """
 
-    may_be_empty: frozenset[str] = frozenset()  # the parameters that are annotated with EMPTY
+    may_be_empty: frozenset[str] = frozenset()  # the parameters that are declared with `empty`
 
     def parse_args(self: Any, ctx: Any, args: list[str]) -> list[str]:
         parser = self.make_parser(ctx)
@@ -50,12 +52,7 @@ class _StrictArguments:
 
 def _strict_class(kind: type, function: Callable[..., Any]) -> Any:
     parameters = inspect.signature(function).parameters.values()
-    allowed = [
-        one.name
-        for one in parameters
-        if EMPTY in getattr(one.annotation, "__metadata__", ())
-        or getattr(one.default, "may_be_empty", False)
-    ]
+    allowed = [one.name for one in parameters if getattr(one.default, "may_be_empty", False)]
     return type(kind.__name__, (_StrictArguments, kind), {"may_be_empty": frozenset(allowed)})
 
 
@@ -65,50 +62,43 @@ def command(
     """Register `function` as a command of `app`. Dataclass parameters become options."""
     spread = _expand_groups(function)
     kind = _strict_class(Command, spread)
-    name = (name or function.__name__).replace("_", "-")
+    name = (name or function.__name__).rstrip("_").replace("_", "-")
     app.command(name, cls=kind, context_settings=SETTINGS, **settings)(spread)
 
 
 def group(app: typer.Typer, function: Callable[..., Any]) -> None:
     """Make the command group `app` call `function` when no subcommand is given."""
-
-    def alone(ctx: typer.Context, **kwargs: Any) -> Any:
-        if ctx.invoked_subcommand is None:
-            return spread(ctx=ctx, **kwargs)
-        ctx.obj = _build_group(Target, kwargs, ctx.obj)
-        return None
-
     spread = _expand_groups(function)
-    _set_signature(alone, list(inspect.signature(spread).parameters.values()))
-    alone.__doc__ = function.__doc__
+
+    @wraps(spread)
+    def alone(ctx: typer.Context, **kwargs: Any) -> None:
+        if ctx.invoked_subcommand is None:
+            spread(ctx=ctx, **kwargs)
+        else:
+            ctx.obj = _build_group(Target, kwargs, ctx.obj)
+
     app.callback(cls=_strict_class(Group, alone), invoke_without_command=True)(alone)
 
 
-def remember_target(app: typer.Typer, version: Callable[[], None]) -> None:
+def remember_target(app: typer.Typer) -> None:
     """Add --cluster, --address, --token and --version to `app` as global options."""
 
     def show_version(requested: bool) -> None:
         if requested:
-            version()
+            print(f"dynamo-ray {dynamo_ray.__version__}")
             raise typer.Exit
 
-    def front(ctx: typer.Context, version: bool, **kwargs: Any) -> None:
-        ctx.obj = Target(**kwargs)
+    asked = flag("Show the version.", "--version", "-V", callback=show_version, is_eager=True)
 
-    info = typer.Option(
-        "--version", "-V", callback=show_version, is_eager=True, help="Show the version."
-    )
-    parameters = [
-        inspect.Parameter("ctx", _KEYWORD, annotation=typer.Context),
-        inspect.Parameter("version", _KEYWORD, default=False, annotation=Annotated[bool, info]),
-        *_options_of(Target),
-    ]
-    _set_signature(front, parameters)
+    @_expand_groups
+    def front(*, ctx: typer.Context, version: bool = asked, target: Target) -> None:
+        ctx.obj = target
+
     app.callback(cls=_strict_class(Group, front))(front)
 
 
 def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
-    hints = get_type_hints(function, include_extras=True)
+    hints = get_type_hints(function)
     groups: dict[str, type] = {}
     parameters = [inspect.Parameter("ctx", _KEYWORD, annotation=typer.Context)]
     for parameter in inspect.signature(function).parameters.values():
@@ -116,7 +106,7 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(hint, type) and is_dataclass(hint):
             groups[parameter.name] = hint
             parameters += _options_of(hint)
-        else:
+        elif hint is not typer.Context:
             _name_flag(parameter.name, parameter.default)
             parameters.append(parameter.replace(annotation=hint, kind=_KEYWORD))
 
@@ -124,19 +114,15 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     def call(ctx: typer.Context, **kwargs: Any) -> Any:
         for name, group in groups.items():
             kwargs[name] = _build_group(group, kwargs, ctx.obj)
-        result = function(**kwargs)
+        result = function(ctx=ctx, **kwargs) if "ctx" in hints else function(**kwargs)
         return _run_coroutine(result) if inspect.iscoroutine(result) else result
 
-    for parameter in parameters:
-        _add_completion(parameter)
-    _set_signature(call, parameters)
-    return call
-
-
-def _add_completion(parameter: inspect.Parameter) -> None:
-    for info in (parameter.default, *getattr(parameter.annotation, "__metadata__", ())):
+    for info in (one.default for one in parameters):
         if getattr(info, "metavar", None) and not info.autocompletion:
             info.autocompletion = completer_for(info.metavar)
+    vars(call)["__signature__"] = inspect.Signature(parameters)
+    call.__annotations__ = {one.name: one.annotation for one in parameters}
+    return call
 
 
 def _run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:
@@ -150,11 +136,6 @@ def _run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:
         work.close()  # Python warns about a coroutine that Ctrl-C prevented from starting
 
 
-def _set_signature(function: Any, parameters: list[inspect.Parameter]) -> None:
-    function.__signature__ = inspect.Signature(parameters)
-    function.__annotations__ = {p.name: p.annotation for p in parameters}
-
-
 def _name_flag(name: str, info: Any) -> None:
     if getattr(info, "default", None) is False and not info.param_decls:  # avoids Typer's --no-NAME
         info.param_decls = (f"--{name.replace('_', '-')}",)
@@ -162,7 +143,7 @@ def _name_flag(name: str, info: Any) -> None:
 
 @cache
 def _options_of(group: type) -> list[inspect.Parameter]:
-    hints = get_type_hints(group, include_extras=True)
+    hints = get_type_hints(group)
     for one in fields(group):
         info: Any = one.default
         _name_flag(one.name, info)

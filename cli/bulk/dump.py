@@ -10,9 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple, Protocol
-
-import typer
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
 
 from .. import render
 from ..add_ons.shared import _shown
@@ -20,7 +18,7 @@ from ..connect import ClusterAccess, connected
 from ..escaping import json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
-from ..options import EXACT, JSON, Target, flag, key_bytes, option
+from ..options import EXACT, JSON, Target, flag, key_bytes, option, required
 from .csv_dump import CsvSink
 
 if TYPE_CHECKING:
@@ -62,14 +60,10 @@ class NdJsonSink:
 
 
 async def dump(
-    file: Annotated[
-        str,
-        typer.Argument(
-            metavar="FILE",
-            help="The .parquet, .ndjson or .csv file to write. Use - for NDJSON on stdout.",
-        ),
-    ],
     target: Target,
+    file: str = required(
+        "FILE", "The .parquet, .ndjson or .csv file to write. Use - for NDJSON on stdout."
+    ),
     overwrite: bool = flag("Replace the file if it exists."),
     prefix: str | None = option(
         "Dump only the keys that begin with TEXT; by default all.", metavar="TEXT", empty=True

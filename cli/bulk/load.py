@@ -9,9 +9,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
-
-import typer
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 from dynamo_ray.profiles.files import load_profile
@@ -33,6 +31,7 @@ from ..options import (
     flag,
     key_bytes,
     option,
+    required,
 )
 from .distinct import DuplicateCounter
 
@@ -95,18 +94,15 @@ class LoadOptions:
 
 
 async def load(
-    path: Annotated[
-        Path,
-        typer.Argument(
-            metavar="PATH",
-            help="A folder, or a .ndjson, .json, .csv, .tsv or .parquet file, optionally "
-            "compressed. Use - for standard input.",
-        ),
-    ],
     target: Target,
     quorum: Quorum,
     rows: Rows,
     writing: LoadOptions,
+    path: Path = required(
+        "PATH",
+        "A folder, or a .ndjson, .json, .csv, .tsv or .parquet file, optionally compressed. "
+        "Use - for standard input.",
+    ),
     dry_run: bool = flag("Read and check the input, but write nothing."),
     as_json: bool = JSON,
 ) -> None:

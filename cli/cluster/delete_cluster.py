@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
-
-import typer
 
 from .. import render
 from ..confirm import confirmed
-from ..options import JSON, Change, known_names, option
+from ..options import JSON, Change, known_names, option, required
 from .list_clusters import size_of
 
 
 def delete_cluster(
-    name: Annotated[
-        str,
-        typer.Argument(metavar="NAME", autocompletion=known_names, help="The cluster's name."),
-    ],
     change: Change,
+    name: str = required("NAME", "The cluster's name.", autocompletion=known_names),
     data_dir: Path | None = option(
         "The data directory, if `dynamo-ray clusters` does not show it.", metavar="DIR"
     ),

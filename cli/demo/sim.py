@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import asdict, is_dataclass
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from .. import render
 from ..exits import Exit, UsageError
@@ -18,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def run(
-    seed: Annotated[int, typer.Option(help="Random seed. The same seed gives the same run.")],
+    seed: int = option("Random seed. The same seed gives the same run.", default=...),
     as_json: bool = JSON,
     workload: str = option(
         "The clients: mixed, shared, waits, first_seen or following.", default="mixed"

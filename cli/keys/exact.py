@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
 
@@ -17,14 +15,15 @@ from ..options import (
     EXACT,
     IF_VERSION,
     JSON,
+    KEY,
     TIMEOUT,
     TTL,
     TTL_MAX_S,
-    Key,
     Target,
     argument,
     key_bytes,
     option,
+    required,
 )
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ if TYPE_CHECKING:
 
 # Timeout for existence checks whose only purpose is a more helpful message.
 PROBE_S = 1.0
-ExactKey = Annotated[str, typer.Argument(metavar="KEY", help="The exact key, as text.")]
+EXACT_KEY = required("KEY", "The exact key, as text.")
 
 
 def check_kind(
@@ -90,8 +89,8 @@ async def deleted_text(
 
 
 async def add(
-    key: Key,
     target: Target,
+    key: str = KEY,
     amount: int = argument("The number to add; it may be negative.", default=1, metavar="N"),
     ttl: float | None = TTL,
     timeout: float | None = TIMEOUT,
@@ -115,11 +114,9 @@ async def add(
 
 
 async def renew(
-    key: ExactKey,
     target: Target,
-    ttl: float = argument(
-        "The new lifetime.", default=..., metavar="SECONDS", min=0.001, max=TTL_MAX_S
-    ),
+    key: str = EXACT_KEY,
+    ttl: float = required("SECONDS", "The new lifetime.", min=0.001, max=TTL_MAX_S),
     if_version: int | None = IF_VERSION,
     timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
@@ -141,8 +138,8 @@ async def renew(
 
 
 async def wait(
-    key: ExactKey,
     target: Target,
+    key: str = EXACT_KEY,
     after: int = option(
         "The version that you know. With 0, wait until the key has a value.",
         default=0,

@@ -13,17 +13,15 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from dynamo_ray.errors import LockBusyError, LockLostError
 
 from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
-from ..options import EMPTY, TIMEOUT, Target, key_bytes, option
-from .exact import ExactKey
+from ..options import TIMEOUT, Target, key_bytes, option, required
+from .exact import EXACT_KEY
 
 if TYPE_CHECKING:
     from dynamo_ray.client.exact.locks import AsyncLock
@@ -32,11 +30,9 @@ FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 async def lock(
-    key: ExactKey,
     target: Target,
-    words: Annotated[
-        list[str], typer.Argument(metavar="COMMAND", help="The command to run, after --."), EMPTY
-    ],
+    key: str = EXACT_KEY,
+    words: list[str] = required("COMMAND", "The command to run, after --.", empty=True),
     ttl: float = option(
         "The lock expires after this time if it is not renewed, for example after a crash.",
         default=30,

@@ -17,8 +17,8 @@ from ..options import (
     EXACT,
     IF_ABSENT,
     IF_VERSION,
+    KEY,
     TTL,
-    Key,
     Quorum,
     Target,
     W,
@@ -56,11 +56,11 @@ class PutOptions:
 
 
 async def put(
-    key: Key,
     target: Target,
     quorum: Quorum,
     writing: PutOptions,
     output: Output,
+    key: str = KEY,
     value: str | None = argument(
         "The value, as text. Use - to read it from stdin.", metavar="VALUE|-", empty=True
     ),

@@ -10,7 +10,7 @@ from dynamo_ray.errors import KeyTooLargeError
 from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit
-from ..options import EXACT, JSON, Key, Target, key_bytes
+from ..options import EXACT, JSON, KEY, Target, key_bytes
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.votes import Vote
@@ -19,7 +19,7 @@ WHERE = 34
 NO_MAJORITY = "the key cannot be read or written until more owners recover"
 
 
-async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = JSON) -> None:
+async def where(target: Target, key: str = KEY, exact: bool = EXACT, as_json: bool = JSON) -> None:
     """Show where KEY is stored: its partition, owners (replicas) and stand-ins (fallback nodes).
 
     With --exact, shows the version that each owner has accepted. Exits with code 9 if any owner

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from dynamo_ray.profiles.files import load_profile
 
@@ -13,17 +11,15 @@ from .. import render
 from ..attach import check_known, connect_ray
 from ..connect import name_of
 from ..exits import CommandError, Exit, UsageError
-from ..options import JSON, Target
+from ..options import JSON, Target, required
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.logs import Logs
 
 
 def logs(
-    member: Annotated[
-        str, typer.Argument(metavar="MEMBER", help="A node or coordinator, for example n2.")
-    ],
     target: Target,
+    member: str = required("MEMBER", "A node or coordinator, for example n2."),
     as_json: bool = JSON,
 ) -> None:
     """Print the log of a node or coordinator, including that of its earlier processes.

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
 from ..exits import UsageError
-from ..options import JSON, Change, Target
+from ..options import JSON, Change, Target, required
 
 if TYPE_CHECKING:
     from dynamo_ray.core.membership.pool import Scaling
 
 
 def scale(
-    size: Annotated[
-        str, typer.Argument(metavar="N", help="The desired number of coordinators, or `auto`.")
-    ],
     target: Target,
     change: Change,
+    size: str = required("N", "The desired number of coordinators, or `auto`."),
     as_json: bool = JSON,
 ) -> None:
     """Start or stop coordinators until there are N, without failing any request.

@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from typing import Annotated
-
-import typer
 
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
-from ..options import JSON, Change, Target, argument, option
+from ..options import JSON, Change, Target, argument, option, required
 from .changes import FORCE, WAIT, WAIT_ADVICE, preview_plan, progress_bar, report
 
 STATUS = "`doubted` in `dynamo-ray status --json`"
-Node = Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for example n1.")]
+NODE = required("NODE", "The node's name, for example n1.")
 TIMEOUT_S = 600.0
 
 
@@ -55,7 +52,7 @@ def add(
 def drain(
     target: Target,
     change: Change,
-    node: Node,
+    node: str = NODE,
     weight: float = option(
         "The node's new relative share of the data.", default=0.0, metavar="W", min=0
     ),
@@ -82,7 +79,7 @@ def drain(
 def remove(
     target: Target,
     change: Change,
-    node: Node,
+    node: str = NODE,
     force: bool = FORCE,
     wait: float = WAIT,
     as_json: bool = JSON,
@@ -104,7 +101,7 @@ def remove(
 def replace(
     target: Target,
     change: Change,
-    old: Annotated[str, typer.Argument(metavar="OLD", help="The name of the lost node.")],
+    old: str = required("OLD", "The name of the lost node."),
     by: str | None = option("The new node's name; by default the next free one.", metavar="NEW"),
     force: bool = FORCE,
     wait: float = WAIT,
@@ -128,7 +125,7 @@ def replace(
     report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
 
 
-async def kill(node: Node, target: Target, change: Change, as_json: bool = JSON) -> None:
+async def kill(target: Target, change: Change, node: str = NODE, as_json: bool = JSON) -> None:
     """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
     from dynamo_ray.cluster import running
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 import dynamo_ray
 
@@ -16,7 +14,7 @@ from ..attach import internals_of
 from ..confirm import UNCHANGED, confirmed
 from ..connect import connected, name_of
 from ..exits import CommandError, Exit
-from ..options import EMPTY, JSON, NAME, Change, Target, flag, key_bytes, option
+from ..options import JSON, NAME, Change, Target, flag, key_bytes, option, required
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
@@ -40,22 +38,15 @@ OUTCOMES = {
     "only_in_cluster": ("not in the backup and kept",) * 2,
 }
 
-FolderUri = Annotated[
-    str,
-    typer.Argument(metavar="URI", help="The backup folder: a path, or an s3:// or gs:// URI."),
-]
-BackupUri = Annotated[
-    str,
-    typer.Argument(
-        metavar="URI/NAME",
-        help="The backup folder, followed by a backup's name as shown by `backup list`.",
-    ),
-]
+FOLDER_HELP = "The backup folder: a path, or an s3:// or gs:// URI."
+BACKUP = required(
+    "URI/NAME", "The backup folder, followed by a backup's name as shown by `backup list`."
+)
 
 
 async def create(
-    uri: FolderUri,
     target: Target,
+    uri: str = required("URI", FOLDER_HELP),
     no_exact: bool = flag("Skip exact keys, for example because some are unavailable."),
     as_json: bool = JSON,
 ) -> None:
@@ -91,7 +82,7 @@ async def create(
         render.log(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
 
 
-def show_list(uri: Annotated[FolderUri, EMPTY], as_json: bool = JSON) -> None:
+def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = JSON) -> None:
     """List the backups under URI. Only their manifests are read."""
     from dynamo_ray.admin.backup import listing
 
@@ -113,7 +104,7 @@ def show_list(uri: Annotated[FolderUri, EMPTY], as_json: bool = JSON) -> None:
         render.show(line)
 
 
-def verify(backup: BackupUri, as_json: bool = JSON) -> None:
+def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
     """Check a backup for damage, without restoring it.
 
     Verifies the checksums, and that each key is well-formed and stored under the right partition.
@@ -141,9 +132,9 @@ def verify(backup: BackupUri, as_json: bool = JSON) -> None:
 
 
 async def restore(
-    backup: BackupUri,
     target: Target,
     change: Change,
+    backup: str = BACKUP,
     name: str | None = NAME,
     overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
     prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),

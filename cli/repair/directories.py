@@ -6,27 +6,23 @@ import shlex
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from .. import render
 from ..confirm import confirmed
 from ..exits import Exit
-from ..options import EMPTY, JSON, Change
+from ..options import JSON, Change, required
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.offline import DirectoryCheck, DirectorySummary, FileChange, NodeDir
 
 PARTITIONS_SHOWN = 12
 NAMES_SHOWN = 4
-
-Directory = Annotated[
-    Path, typer.Argument(metavar="DIR", help="The data directory of a node or a cluster.")
-]
+DIR_HELP = "The data directory of a node or a cluster."
+DIR, DIR_OR_EMPTY = required("DIR", DIR_HELP), required("DIR", DIR_HELP, empty=True)
 
 
-def inspect(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
+def inspect(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
     """Summarise the data directory DIR: node identity, log, snapshot and amount of data."""
     from dynamo_ray.cluster import offline
 
@@ -188,7 +184,7 @@ def _listed(partitions: frozenset[int], total: int) -> str:
     return f"partitions {shown}" + (f" and {more} more" if more > 0 else "")
 
 
-def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
+def verify(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
     """Check all checksums and key states in DIR. Exits with code 9 if anything is damaged."""
     from dynamo_ray.cluster import offline
 
@@ -245,7 +241,7 @@ def _show_check(check: DirectoryCheck) -> None:
         render.show(f"  {name} does not belong to a node, and is ignored", "dim")
 
 
-def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
+def repair(change: Change, folder: Path = DIR, as_json: bool = JSON) -> None:
     """Repair the damaged files in DIR, as the node would do at startup.
 
     All readable records are kept. Damaged data is moved to `quarantine/`.
