@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from types import FrameType
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 INTERRUPTED = 130  # Exit.INTERRUPTED, needed before exits.py is imported
@@ -18,18 +17,11 @@ def silent_interrupt() -> Iterator[None]:
 
     Use this around imports, where a KeyboardInterrupt would print a traceback or be swallowed.
     """
-    default = signal.default_int_handler
-    is_handled = signal.getsignal(signal.SIGINT) is default  # background jobs ignore SIGINT
-    try:
-        if is_handled:
-            signal.signal(signal.SIGINT, lambda number, frame: os._exit(INTERRUPTED))
-    except ValueError:  # only the main thread may set signal handlers
-        is_handled = False
-    try:
+    with ExitStack() as stack:
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not in a background job
+            with suppress(ValueError):  # only the main thread may set signal handlers
+                stack.enter_context(_handled(lambda *_: os._exit(INTERRUPTED), signal.SIGINT))
         yield
-    finally:
-        if is_handled:
-            signal.signal(signal.SIGINT, default)
 
 
 @contextmanager
@@ -44,11 +36,7 @@ def _handled(handler: Any, *signums: signal.Signals) -> Iterator[None]:
 
 def signals_interrupt() -> AbstractContextManager[None]:
     """Within the block, turn SIGTERM and SIGHUP into KeyboardInterrupt, so that cleanup runs."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt
-
-    return _handled(interrupt, signal.SIGTERM, signal.SIGHUP)
+    return _handled(signal.default_int_handler, signal.SIGTERM, signal.SIGHUP)
 
 
 def signals_ignored() -> AbstractContextManager[None]:

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self, TextIO
 
@@ -28,6 +28,7 @@ WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node
 MIN_ELAPSED_S = 2.0  # shorter tasks finish before the user could read an estimate
 BAR_CELLS, MIN_CELLS = 30, 10
 
+Rows = Sequence[Sequence[object]]
 size, duration = formatting.size, formatting.duration
 owes_json = False  # whether --json was given, and no JSON has been printed yet
 
@@ -106,53 +107,43 @@ def show_json(value: Any, *, pretty: bool = True) -> None:
     show(json_text(value, 1 if pretty else None))
 
 
+def show_result(schema: str, /, **fields: Any) -> None:
+    """Print a command's result as a JSON object, with a versioned `schema` such as "load/1"."""
+    show_json({"schema": f"dynamo_ray.{schema}", **fields})
+
+
 def table(
-    heads: Sequence[str],
-    rows: Sequence[Sequence[str]],
-    right: frozenset[int],
-    spare: Sequence[int] = (),
+    heads: Sequence[str], rows: Rows, right: Container[int], spare: Sequence[int] = ()
 ) -> list[str]:
     """Format a table as aligned lines of text, header first.
 
     `right` holds the indexes of right-aligned columns. `spare` holds the indexes of optional
     columns, which are dropped one by one while the table is too wide for the terminal.
     """
-    shown = list(range(len(heads)))
-    lines = _aligned(heads, rows, right, shown)
-    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for column in spare:
-        if width is None or max(map(len, lines)) <= width:
-            break
-        shown.remove(column)
-        lines = _aligned(heads, rows, right, shown)
-    return lines
+    every = [[escaped(str(cell)) for cell in row] for row in (heads, *rows)]
+    widths = {at: max(len(row[at]) for row in every) for at in range(len(heads))}
+
+    def aligned(row: list[str]) -> str:
+        cells = (row[at].rjust(n) if at in right else row[at].ljust(n) for at, n in widths.items())
+        return "  ".join(cells).rstrip()
+
+    for column in spare if sys.stdout.isatty() else ():
+        if max(len(aligned(row)) for row in every) > shutil.get_terminal_size().columns:
+            del widths[column]
+    return [aligned(row) for row in every]
 
 
 def show_table(
     heads: Sequence[str],
-    rows: Sequence[Sequence[str]],
-    right: Iterable[int] = (),
+    rows: Rows,
+    right: Container[int] = (),
     spare: Sequence[int] = (),
     show: Callable[..., None] = show,
 ) -> None:
-    head, *lines = table(heads, rows, frozenset(right), spare)
+    head, *lines = table(heads, rows, right, spare)
     show(head, "dim")
     for line in lines:
         show(line)
-
-
-def _aligned(
-    heads: Sequence[str], rows: Sequence[Sequence[str]], right: frozenset[int], shown: list[int]
-) -> list[str]:
-    every = [[escaped(cell) for cell in row] for row in (heads, *rows)]
-    widths = {column: max(len(row[column]) for row in every) for column in shown}
-    return [
-        "  ".join(
-            row[column].rjust(width) if column in right else row[column].ljust(width)
-            for column, width in widths.items()
-        ).rstrip()
-        for row in every
-    ]
 
 
 def as_text(value: bytes) -> dict[str, str]:
@@ -220,10 +211,10 @@ class Progress:
         self._seen = deque([(self._started, 0.0)])
         self._cells = BAR_CELLS
 
-    def at(self, done: float, text: str, *, now: bool = False) -> None:
-        """Show the amount `done`, followed by `text`. Output is throttled unless `now` is true."""
+    def at(self, done: float, text: str) -> None:
+        """Show the amount `done` and `text`, unless the progress was shown only a moment ago."""
         time_now = time.monotonic()
-        if time_now < self._next and not now:
+        if time_now < self._next:
             return
         self._next = time_now + (BAR_EVERY_S if self._is_tty else LINE_EVERY_S)
         if 0 < done < self._total:

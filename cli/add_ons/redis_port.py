@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.monitor.formatting import pluralize
 
 from .. import render
+from ..attach import attached
 from ..cluster.start_options import port_from
 from ..confirm import confirmed
 from ..connect import connect_args
@@ -43,8 +45,6 @@ def redis(
     """
     from dynamo_ray.redis.admin.urls import status_and_token
 
-    from ..attach import attached
-
     if url and (port or as_json):
         raise UsageError("--url cannot be combined with --port or --json; run it by itself")
     if port is None:
@@ -61,12 +61,11 @@ def redis(
             return None
         name, status = cluster.name, changed
     if as_json:
-        render.show_json({"schema": "dynamo_ray.redis/1", "name": name, **asdict(status)})
+        render.show_result("redis/1", name=name, **asdict(status))
     else:
         _show(name, status, with_problems=port is None)  # `set_port` has printed them
     if status.problems:
         raise SystemExit(Exit.DEGRADED)
-    return None
 
 
 def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus | None:
@@ -74,7 +73,7 @@ def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus |
     before = cluster.set_redis_port(port, dry_run=True)
     plan = f"set the Redis port of cluster {cluster.name} to {port}"
     if before.port not in (None, port):
-        connections = f"{before.connections:,} connection{'s' * (before.connections != 1)}"
+        connections = pluralize(before.connections, "connection")
         if not confirmed(change, f"{plan}; this closes port {before.port}, with {connections}"):
             return None
     elif change.dry_run:
@@ -87,8 +86,8 @@ def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus |
 def summary(status: RedisStatus) -> str:
     """Return one line with the Redis port's URLs and its numbers of connections and commands."""
     where = ", ".join(status.urls) or f"port {status.port}, not listening"
-    connections = f"{status.connections:,} connection{'s' * (status.connections != 1)}"
-    return f"{where}  {connections}  {status.commands:,} command{'s' * (status.commands != 1)}"
+    connections = pluralize(status.connections, "connection")
+    return f"{where}  {connections}  {pluralize(status.commands, 'command')}"
 
 
 def show_how_to_connect(name: str, status: RedisStatus) -> None:

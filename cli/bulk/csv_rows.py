@@ -170,8 +170,7 @@ class CsvSource(TextSource):
             try:
                 reader, heads = self._open()
             except RowTooLongError as error:
-                why = f"the CSV header cannot be read: {error}"
-                raise UsageError(why) from error
+                raise UsageError(f"the CSV header cannot be read: {error}") from error
             for cells in reader:
                 if reader.fault:
                     lines = f"line {reader.first}"

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from .. import render
 from ..add_ons.shared import _shown
@@ -23,7 +23,6 @@ from .csv_dump import CsvSink
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
-    from dynamo_ray.admin.scan import Reader
     from dynamo_ray.core.scan import partition_scan
 
 BATCH_KEYS = 100
@@ -92,9 +91,9 @@ async def dump(
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:
-            selection = Selection(key_bytes(prefix or ""), exact)
-            with _sink_for(path, exact) as sink:
-                omitted = await _write_dump(sink, connection, counts, selection)
+            with _sink_for(path, exact) as sink, closing(sink):
+                start = key_bytes(prefix or "")
+                omitted = await _write_dump(sink, connection, counts, start, exact)
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
@@ -103,7 +102,7 @@ async def dump(
             "run the same command again to repeat the dump",
         ) from None
     if as_json and path is not None:
-        render.show_json({"schema": "dynamo_ray.dump/1", "file": file, **counts})
+        render.show_result("dump/1", file=file, **counts)
     render.log(
         f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
         f"{render.size(counts['bytes'])}"
@@ -114,11 +113,6 @@ async def dump(
         render.log(
             f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
         )
-
-
-class Selection(NamedTuple):
-    prefix: bytes
-    exact: bool
 
 
 @contextmanager
@@ -143,42 +137,43 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 
 
 async def _write_dump(
-    sink: Sink, connection: ClusterAccess, counts: dict[str, int], selection: Selection
+    sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
 ) -> int:
     """Dump the selected keys into `sink`. Return about how many linearizable keys were left out."""
     from dynamo_ray.admin.scan import open_reader
 
-    is_prefix_scan = selection.exact and bool(selection.prefix)  # its total is unknown
-    limits = connection.client.session.settings.limits
-    to_rows: Callable[..., list[dict[str, Any]]] = (
-        _exact_dump_rows if selection.exact else partial(_dump_rows, limits.value_bytes)
-    )
-    with closing(sink), render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
+    def write(page: Any) -> None:
+        limits = connection.client.session.settings.limits
+        rows = _exact_dump_rows(page) if exact else _dump_rows(page, limits.value_bytes)
+        sink.write(rows)
+        counts["keys"] += sum(not row.get("sibling") for row in rows)
+        counts["values"] += len(rows)
+        counts["bytes"] += sum(len(row["value"]) for row in rows)
+
+    def draw(share: float) -> None:
+        progress.at(share, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
+
+    is_prefix_scan = exact and bool(prefix)  # its total is unknown
+    with render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
         if is_prefix_scan:
-            async for batch in _scan_exact(connection, selection.prefix):
-                sink.write(to_rows(batch, counts))
-                progress.at(0, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
+            async for batch in _scan_exact(connection, prefix):
+                write(batch)
+                draw(0)
             return 0
         async with open_reader(connection.client.session, connection.credentials) as reader:
             partitions = reader.config.settings.partitions
-            pages = _pages(reader, connection, selection)
+            pages: Callable[[int], AsyncIterator[Any]]
+            if exact:
+                from dynamo_ray.admin.exact import Values, rows_of  # loads pyarrow
+
+                pages = partial(rows_of, reader, Values(connection.client.session))
+            else:
+                pages = partial(reader.states, prefix=prefix)
             for partition in range(partitions):
                 async for page in pages(partition):
-                    sink.write(to_rows(page, counts))
-                text = f"{counts['keys']:,} keys, {render.size(counts['bytes'])}"
-                progress.at((partition + 1) / partitions, text)
-            return 0 if selection.exact or selection.prefix else await reader.exact_keys()
-
-
-def _pages(
-    reader: Reader, connection: ClusterAccess, selection: Selection
-) -> Callable[[int], AsyncIterator[Any]]:
-    if not selection.exact:
-        return lambda partition: reader.states(partition, selection.prefix)
-    from dynamo_ray.admin.exact import Values, rows_of  # loads pyarrow
-
-    values = Values(connection.client.session)
-    return lambda partition: rows_of(reader, values, partition)
+                    write(page)
+                draw((partition + 1) / partitions)
+            return 0 if exact or prefix else await reader.exact_keys()
 
 
 async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
@@ -195,9 +190,7 @@ async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator
         yield rows
 
 
-def _dump_rows(
-    value_bytes: int, page: partition_scan.Rows, counts: dict[str, int]
-) -> list[dict[str, Any]]:
+def _dump_rows(page: partition_scan.Rows, value_bytes: int) -> list[dict[str, Any]]:
     from dynamo_ray.client.results import shown_at
     from dynamo_ray.codecs.add_ons import SHARED
 
@@ -221,16 +214,10 @@ def _dump_rows(
             # With longer contents, the line could exceed what `load` reads.
             if shown.type_name and len(shown.text) <= 2 * value_bytes:
                 rows[-1]["contents"] = shown.contents
-        counts["keys"] += bool(siblings)
-        counts["bytes"] += sum(len(one.value) for one in siblings)
-    counts["values"] += len(rows)
     return rows
 
 
-def _exact_dump_rows(rows: Sequence[ExactRow], counts: dict[str, int]) -> list[dict[str, Any]]:
-    counts["keys"] += len(rows)
-    counts["values"] += len(rows)
-    counts["bytes"] += sum(len(row.value) for row in rows)
+def _exact_dump_rows(rows: Sequence[ExactRow]) -> list[dict[str, Any]]:
     now_ms = time.time_ns() // 1_000_000
     return [
         {

@@ -24,9 +24,7 @@ from .text_files import (
 def open_file(path: Path, form: InputFormat, columns: Columns, bounds: SizeLimits) -> Source:
     opened = InputFile(path)
     try:
-        return _source_of(
-            opened, (form.name or plain_extension(path)).lower(), form, columns, bounds
-        )
+        return _source_of(opened, plain_extension(path), form, columns, bounds)
     except CommandError:
         if path != STANDARD_INPUT:
             opened.close()
@@ -34,14 +32,11 @@ def open_file(path: Path, form: InputFormat, columns: Columns, bounds: SizeLimit
 
 
 def _source_of(
-    opened: InputFile, name: str, form: InputFormat, columns: Columns, bounds: SizeLimits
+    opened: InputFile, extension: str, form: InputFormat, columns: Columns, bounds: SizeLimits
 ) -> Source:
     if not opened.head:
         raise EmptyInputError(opened.name)
-    kind = FORMATS.get(name) or _detect_format(opened.head)
-    if not kind:
-        check_text(opened)
-        kind = "tsv" if name == "txt" and has_tabs(opened.head) else None  # as Excel saves text
+    kind = _format_of(opened, (form.name or extension).lower())
     if not kind:
         raise UsageError(
             f"the format of {opened.name} is unknown; name it with --format: ndjson, json, csv, "
@@ -54,11 +49,15 @@ def _source_of(
     text = TextReader(opened, form.encoding, bounds)
     if kind == "json":
         return JsonSource(text, columns, bounds)
-
     return CsvSource(text, columns, bounds, form.delimiter, "\t" if kind == "tsv" else ",")
 
 
-def _detect_format(head: bytes) -> str | None:
-    if head.startswith(PARQUET):
+def _format_of(opened: InputFile, name: str) -> str | None:
+    if name in FORMATS:
+        return FORMATS[name]
+    if opened.head.startswith(PARQUET):
         return "parquet"
-    return "json" if head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"[") else None
+    if opened.head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"["):
+        return "json"
+    check_text(opened)
+    return "tsv" if name == "txt" and has_tabs(opened.head) else None  # as Excel saves text

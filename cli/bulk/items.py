@@ -34,17 +34,10 @@ class SizeLimits:
     def problem(self, key: bytes, length: int) -> str:
         if not key:
             return "the key is empty"
-        key_length = len(self.prefix + key)
-        if key_length > self.key_bytes:
-            return (
-                f"the key has {key_length:,} bytes;"
-                f" the limit is {self.key_bytes:,} (limits.key_bytes)"
-            )
-        if length > self.value_bytes:
-            return (
-                f"the value has {length:,} bytes;"
-                f" the limit is {self.value_bytes:,} (limits.value_bytes)"
-            )
+        sizes = ("key", len(self.prefix + key), self.key_bytes), ("value", length, self.value_bytes)
+        for what, size, most in sizes:
+            if size > most:
+                return f"the {what} has {size:,} bytes; the limit is {most:,} (limits.{what}_bytes)"
         return ""
 
 
@@ -199,9 +192,6 @@ class Converter:
     ) -> tuple[dict[str, Any], bytes | None]:
         added = {name: one for name, one in self.columns.partition.items() if name not in row}
         if text is not None and added:
-            text = (
-                b"%b, %b" % (text[:-1].rstrip(), self._encoder.json(added).encode()[1:])
-                if row
-                else None
-            )
+            fields = self._encoder.json(added).encode()[1:]
+            text = b"%b, %b" % (text[:-1].rstrip(), fields) if row else None
         return row | added, text

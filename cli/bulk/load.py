@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -115,21 +116,16 @@ async def load(
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
     exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others)
-    from dynamo_ray.client.bulk_write import (
-        Tally,
-        WriteOptions,
-        in_daemon_thread,
-        read_in_thread,
-        write_all,
-    )
+    from dynamo_ray.client import bulk_write
 
-    options = WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
-    tally, written, is_interrupted = Tally(), DuplicateCounter(), False
+    options = bulk_write.WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
+    tally, written, is_interrupted = bulk_write.Tally(), DuplicateCounter(), False
     try:
         async with connected(target) as connection:
             name = "" if target.address else connection.client.session.config.name
             # In a thread, because a pipe may block before its first byte.
-            source = await in_daemon_thread(lambda: _source(path, rows, writing.exact, connection))
+            open_input = partial(_source, path, rows, writing.exact, connection)
+            source = await bulk_write.in_daemon_thread(open_input)
             progress = render.Progress("would load" if dry_run else "loading", source.total)
 
             def draw(now: Tally) -> None:
@@ -138,7 +134,7 @@ async def load(
                 waits = f"waiting: {now.waits_for}; " if now.waits_for else ""
                 progress.at(source.done, waits + _rate(now, progress.seconds))
 
-            items = read_in_thread(islice(source, rows.skip, None))
+            items = bulk_write.read_in_thread(islice(source, rows.skip, None))
             try:
                 with progress:
                     if dry_run:
@@ -148,7 +144,7 @@ async def load(
                         if writing.exact:
                             client = ExactWriter(client, writing.if_absent)
                         client = KeyRecorder(client, written)
-                        tally = await write_all(client, items, options, draw)
+                        tally = await bulk_write.write_all(client, items, options, draw)
             except asyncio.CancelledError:
                 is_interrupted = True
     except asyncio.CancelledError:  # Ctrl-C before the first row or after the last
@@ -198,7 +194,6 @@ class KeyRecorder:
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
     ) -> None:
         # Keys in `contexts` are not recorded, because they add siblings and overwrite nothing.
-
         new = items.keys() - contexts.keys()
         try:
             await self._client.put_many(items, contexts=contexts, **terms)
@@ -240,20 +235,18 @@ def _report(
 ) -> None:
     notes = [f"{note} ({rows:,})" if rows else note for note, rows in source.notes.items()]
     if as_json:
-        render.show_json(
-            {
-                "schema": "dynamo_ray.load/1",
-                "dry_run": dry_run,
-                "objects": tally.objects,
-                "bytes": tally.bytes,
-                "replaced": replaced,
-                "seconds": round(seconds, 3),
-                "retried": tally.retried,
-                "refused": tally.refused,
-                "refusals": [refusal._asdict() for refusal in tally.refusals],
-                "passed": tally.passed,
-                "notes": notes,
-            }
+        render.show_result(
+            "load/1",
+            dry_run=dry_run,
+            objects=tally.objects,
+            bytes=tally.bytes,
+            replaced=replaced,
+            seconds=round(seconds, 3),
+            retried=tally.retried,
+            refused=tally.refused,
+            refusals=[refusal._asdict() for refusal in tally.refusals],
+            passed=tally.passed,
+            notes=notes,
         )
     render.log(f"{'would load' if dry_run else 'loaded'} {_rate(tally, seconds)}")
     if replaced:
@@ -311,14 +304,11 @@ class ExactWriter:
     ) -> None:
         """Write the items as exact (linearizable) keys. Raises BatchError if some writes fail."""
         # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
-
-        failures: dict[Any, Any] = {
-            key: BadRequestError(
-                "the dump has several concurrent values for this key, but an exact key can hold "
-                "only one; load the dump without --exact to keep them all"
-            )
-            for key in contexts
-        }
+        why = (
+            "the dump has several concurrent values for this key, but an exact key can hold "
+            "only one; load the dump without --exact to keep them all"
+        )
+        failures: dict[Any, Any] = {key: BadRequestError(why) for key in contexts}
         expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
         expiring = [key for key in items if key in expiries and key not in failures]
         options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}

@@ -105,10 +105,10 @@ class InputFile:
             self.total = 0 if path == STANDARD_INPUT else path.stat().st_size
             file = self._input.buffer if path == STANDARD_INPUT else path.open("rb")
             self._counted = _CountingReader(file)
-            self.file = self._packed = _buffered(self._counted)
+            self.file = self._packed = io.BufferedReader(self._counted, BUFFER_BYTES)
             self.compression = compression_of(path, self._packed.peek(MAGIC_BYTES))
             if self.compression:
-                self.file = _buffered(self.compression.open(self._packed))
+                self.file = io.BufferedReader(self.compression.open(self._packed), BUFFER_BYTES)
             self.head = self.file.peek(MAGIC_BYTES)
         except READ_ERRORS as error:
             raise CommandError(
@@ -135,10 +135,6 @@ class InputFile:
     def close(self) -> None:
         self.file.close()
         self._packed.close()
-
-
-def _buffered(file: Any) -> io.BufferedReader:
-    return io.BufferedReader(file, BUFFER_BYTES)
 
 
 class TextReader:

@@ -32,8 +32,7 @@ def delete_cluster(
         return
     deleting.delete_cluster(name, data_dir=data_dir, ray_address=ray_address)
     if as_json:
-        fields = {"schema": "dynamo_ray.delete_cluster/1", "name": name}
-        render.show_json({**fields, "data_dir": str(stopped.folder)})
+        render.show_result("delete_cluster/1", name=name, data_dir=str(stopped.folder))
     else:
         left = "; other files in its folder stay" if stopped.folder.exists() else ""
         render.log(f"{name} is deleted{left}")

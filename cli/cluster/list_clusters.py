@@ -27,11 +27,11 @@ async def clusters(as_json: bool = JSON) -> None:
     names = sorted({*known_clusters(), *changing})
     rows = await asyncio.gather(*(_row(name, changing.get(name)) for name in names))
     if as_json:
-        return render.show_json({"schema": "dynamo_ray.clusters/1", "clusters": rows})
+        return render.show_result("clusters/1", clusters=rows)
     if not rows:
         return render.log("no cluster is known here; `dynamo-ray start` creates one")
     cells = [(one["name"], one["state"], _size(one["bytes"]), one["next"]) for one in rows]
-    for line in render.table(("NAME", "STATE", "ON DISK", "NEXT"), cells, frozenset({2})):
+    for line in render.table(("NAME", "STATE", "ON DISK", "NEXT"), cells, right=[2]):
         render.show(line)
 
 

@@ -53,7 +53,7 @@ def confirm_and_restart(
         if plan.changes:
             render.log(f"all members of {name} have the new settings")
     if as_json:
-        render.show_json({"schema": "dynamo_ray.restart/1", "name": name, **asdict(plan)})
+        render.show_result("restart/1", name=name, **asdict(plan))
 
 
 def _describe(name: str, plan: Restart) -> str:

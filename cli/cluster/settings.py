@@ -48,8 +48,7 @@ def _show(name: str, values: dict[str, Any], outdated: list[str], as_json: bool)
     from dynamo_ray.core.setting_changes import FIXED, ONLY_UP
 
     if as_json:
-        shown = {"name": name, "settings": values, "outdated": outdated}
-        render.show_json({"schema": "dynamo_ray.settings/1", **shown})
+        render.show_result("settings/1", name=name, settings=values, outdated=outdated)
     else:
         can, usual = dict.fromkeys(FIXED, "no") | dict.fromkeys(ONLY_UP, "only up"), defaults()
         rows = [[one, str(values[one]), str(usual[one]), can.get(one, "yes")] for one in values]

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -86,68 +85,101 @@ def _name_to_start(folder: Path | None) -> str:
 def _start(
     name: str, flags: StartOptions, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
+    from dynamo_ray.cluster import preparing
     from dynamo_ray.cluster.add_ons import PORTS
-    from dynamo_ray.cluster.directory import read_stored
-    from dynamo_ray.cluster.preparing import (
-        check_encryption,
-        check_host,
-        check_not_running,
-        check_writable,
-    )
 
-    old = load_profile(name)
+    old, arguments = load_profile(name), flags.arguments()
     if old and _is_up(old):
-        port, follow = flags.arguments().redis_port, flags.arguments().follow_machines
-        if not exist_ok and not port and follow is None:
-            raise CommandError(
-                Exit.REFUSED,
-                f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
-                f"stop it first with `dynamo-ray stop {name}`",
-            )
-        _check_same_place(old, site)
-        if old.data_dir:
-            # Called only to reject options that conflict with the cluster's settings.
-            _plan(name, flags.arguments(), Path(old.data_dir))
-            there = read_stored(Path(old.data_dir))
-            if there is not None:
-                flags.arguments().plain().check(there.config)
-            kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
-            flags.arguments().check_running(name, *kept)
-        if follow is not None:
-            _set_following(name, old, follow, change)
-        if port:
-            render.log(f"cluster {name} is running already; only its Redis port is set")
-            if redis_port.set_port(attached_to(name, old), port, change) is None:
-                return None
-        return _report_started(name, as_json)
+        if _adjust_running(name, old, arguments, site, exist_ok, change):
+            _report_started(name, as_json)
+        return None
     folder = site.data_dir or data_dir_to_start(name)
     check_mounted(name, folder)
     ray_address = existing_ray(site.ray_address)
     if ray_address:
         from dynamo_ray.cluster import launch
 
-        render.log(_plan(name, launch.planned(flags.arguments(), folder, ray_address), folder))
+        render.log(_plan(name, launch.planned(arguments, folder, ray_address), folder))
     else:
-        render.log(_plan(name, flags.arguments(), folder))
-        check_not_running(folder, name)
-        check_writable(folder)
-        check_host(site.host or "127.0.0.1")
-        check_encryption(folder, flags.arguments(), site.host or "127.0.0.1")
+        render.log(_plan(name, arguments, folder))
+        preparing.check_not_running(folder, name)
+        preparing.check_writable(folder)
+        preparing.check_host(site.host or "127.0.0.1")
+        preparing.check_encryption(folder, arguments, site.host or "127.0.0.1")
         for add_on in PORTS:
-            add_on.check_free(flags.arguments(), site.host or "127.0.0.1")
+            add_on.check_free(arguments, site.host or "127.0.0.1")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
         if as_json:
             plan = {"name": name, "data_dir": str(folder), "ray_address": ray_address}
             render.show_json({"dry_run": True, **plan})
         return None
-    begin = partial(_start_members, name, flags, site, folder, exist_ok)
+
+    def begin(address: str) -> None:
+        with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
+            dynamo_ray.start(
+                name,
+                nodes=arguments.nodes,
+                zones=arguments.zones,
+                coordinators=flags.coordinators,
+                data_dir=folder,
+                host=site.host,
+                exist_ok=exist_ok,
+                ray_address=address,
+                node_memory=arguments.node_memory,
+                nodes_per_machine=cast(Any, arguments.nodes_per_machine),
+                encrypt=arguments.encrypt,
+                redis_port=arguments.redis_port,
+                follow_machines=arguments.follow_machines,
+                spread=arguments.spread,
+                **arguments.settings,
+            )
+
     if ray_address:
         begin(ray_address)
     else:
         with signals_interrupt():
             _start_with_ray(name, folder, begin, old or load_stopped(name))
     return _report_started(name, as_json)
+
+
+def _adjust_running(
+    name: str,
+    old: Profile,
+    arguments: StartArguments,
+    site: SiteOptions,
+    exist_ok: bool,
+    change: Change,
+) -> bool:
+    """Apply `start`'s options to a running cluster. Return False for a dry run of --redis-port."""
+    from dynamo_ray.cluster.directory import read_stored
+
+    port, follow = arguments.redis_port, arguments.follow_machines
+    if not exist_ok and not port and follow is None:
+        raise CommandError(
+            Exit.REFUSED,
+            f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
+            f"stop it first with `dynamo-ray stop {name}`",
+        )
+    _check_same_place(old, site)
+    if old.data_dir:
+        # Called only to reject options that conflict with the cluster's settings.
+        _plan(name, arguments, Path(old.data_dir))
+        there = read_stored(Path(old.data_dir))
+        if there is not None:
+            arguments.plain().check(there.config)
+        kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
+        arguments.check_running(name, *kept)
+    if follow is not None:
+        from dynamo_ray.cluster import following
+
+        if not change.dry_run:
+            following.change(attached_to(name, old).name, follow)
+        verb, how = "would be" if change.dry_run else "is now", "on" if follow else "off"
+        render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
+    if port:
+        render.log(f"cluster {name} is running already; only its Redis port is set")
+    return not port or redis_port.set_port(attached_to(name, old), port, change) is not None
 
 
 def _is_up(profile: Profile) -> bool:
@@ -213,35 +245,6 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     return f"{plan}\n{notice}" if notice else plan
 
 
-def _start_members(
-    name: str,
-    flags: StartOptions,
-    site: SiteOptions,
-    folder: Path,
-    exist_ok: bool,
-    ray_address: str,
-) -> None:
-    arguments = flags.arguments()
-    with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
-        dynamo_ray.start(
-            name,
-            nodes=arguments.nodes,
-            zones=arguments.zones,
-            coordinators=flags.coordinators,
-            data_dir=folder,
-            host=site.host,
-            exist_ok=exist_ok,
-            ray_address=ray_address,
-            node_memory=arguments.node_memory,
-            nodes_per_machine=cast(Any, arguments.nodes_per_machine),
-            encrypt=arguments.encrypt,
-            redis_port=arguments.redis_port,
-            follow_machines=arguments.follow_machines,
-            spread=arguments.spread,
-            **arguments.settings,
-        )
-
-
 def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
@@ -291,7 +294,7 @@ def _report_started(name: str, as_json: bool) -> None:
     if as_json:
         shown = {k: v for k, v in asdict(profile).items() if k not in ("token", "ray")}
         shown["redis_urls"] = redis.urls
-        render.show_json({"schema": "dynamo_ray.start/1", **shown, "profile": str(path)})
+        render.show_result("start/1", **shown, profile=str(path))
         return
     render.show(f"{name} is up at {', '.join(profile.addresses[:2])}")
     if redis.urls:
@@ -305,12 +308,3 @@ def _report_started(name: str, as_json: bool) -> None:
     render.log(f"next:  dynamo-ray status -c {name}")
     render.log(f"       dynamo-ray put -c {name} hello world")
     render.log(f"       dynamo-ray stop {name}")
-
-
-def _set_following(name: str, profile: Profile, replace_after_s: float, change: Change) -> None:
-    from dynamo_ray.cluster import following
-
-    if not change.dry_run:
-        following.change(attached_to(name, profile).name, replace_after_s)
-    verb, how = "would be" if change.dry_run else "is now", "on" if replace_after_s else "off"
-    render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")

@@ -81,7 +81,7 @@ def _remove_leftovers(name: str) -> None:
 
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
-    from dynamo_ray.cluster.running import is_alive, is_ray_mismatch, neighbours
+    from dynamo_ray.cluster.running import any_listening, is_alive, is_ray_mismatch, neighbours
 
     if not instance or is_alive(instance):
         try:
@@ -97,31 +97,23 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
         except DynamoError as error:
             if others or is_ray_mismatch(error):  # Ray is shared, or has another version
                 raise
-            if not instance:
-                _check_gone(profile, error)
-            else:
+            is_gone = isinstance(error, ClusterNotFoundError)
+            if instance:
                 render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
+            elif is_gone and profile and not any_listening(profile.addresses):
+                render.log(f"the cluster does not run any more ({error})", "dim")
+            else:
+                raise
     if instance:
         release_ray(name, instance)
     remove_profile(name)
 
 
-def _check_gone(profile: Profile | None, error: DynamoError) -> None:
-    from dynamo_ray.cluster.running import any_listening
-
-    if not isinstance(error, ClusterNotFoundError) or profile is None:
-        raise error
-    if any_listening(profile.addresses):
-        raise error
-    render.log(f"the cluster does not run any more ({error})", "dim")
-
-
 def release_ray(name: str, instance: dict[str, Any]) -> None:
     """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
     from dynamo_ray.cluster import running
-    from dynamo_ray.cluster.running import transfer_ray
 
-    if transfer_ray(name, instance):
+    if running.transfer_ray(name, instance):
         running.leave(instance)
     else:
         running.end(instance)
@@ -133,9 +125,7 @@ def _data_location(name: str) -> str:
 
 def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = False) -> None:
     if as_json:
-        fields = {"schema": "dynamo_ray.stop/1", "name": name, "ray_ended": bool(ray_ended)}
-        return render.show_json(fields)
+        return render.show_result("stop/1", name=name, ray_ended=bool(ray_ended))
     render.log(message)
     if name:
         render.log(f"`dynamo-ray start {name}` serves it again")
-    return None

@@ -55,10 +55,14 @@ def upgrade(
         hint = REBUILT_ADVICE if ".dev" in plan.version else ""
         render.log(f"all members of {name} {as_wanted} already{hint}")
     elif confirmed(change, _describe(name, plan)):
-        _run_upgrade(name, wait, everybody, plan.encrypt)
+        again = f"run `dynamo-ray upgrade{_option(plan.encrypt)}` again to continue"
+        both = "old and new releases" if plan.encrypt is None else "TLS and non-TLS members"
+        advice = f"the cluster keeps serving with a mix of {both}; {again}"
+        with explaining(advice, ROLLBACK_ADVICE), render.print_logs("dynamo_ray.upgrade"):
+            upgrading.execute(name, wait, everybody, plan.encrypt)
         render.log(f"all members of {name} {as_wanted}")
     if as_json:
-        render.show_json({"schema": "dynamo_ray.upgrade/1", "name": name, **asdict(plan)})
+        render.show_result("upgrade/1", name=name, **asdict(plan))
 
 
 def _how(encrypt: str | None) -> str:
@@ -67,16 +71,6 @@ def _how(encrypt: str | None) -> str:
 
 def _option(encrypt: str | None) -> str:
     return "" if encrypt is None else f" --encrypt {encrypt or OFF}"
-
-
-def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -> None:
-    from dynamo_ray.cluster import upgrading
-
-    again = f"run `dynamo-ray upgrade{_option(encrypt)}` again to continue"
-    both = "old and new releases" if encrypt is None else "TLS and non-TLS members"
-    advice = f"the cluster keeps serving with a mix of {both}; {again}"
-    with explaining(advice, ROLLBACK_ADVICE), render.print_logs("dynamo_ray.upgrade"):
-        upgrading.execute(name, wait, everybody, encrypt)
 
 
 def _show(plan: Upgrade) -> None:

@@ -52,7 +52,7 @@ def demo(
     # Scripts get no live page.
     measures = _run_demo(folder, seed, keep, offers=sys.stderr.isatty() and not as_json)
     if as_json:
-        render.show_json({"schema": "dynamo_ray.demo/1", "ok": measures.ok, **asdict(measures)})
+        render.show_result("demo/1", ok=measures.ok, **asdict(measures))
     else:
         _show(measures)
     if not measures.ok:
@@ -173,38 +173,26 @@ def _end(starting: subprocess.Popen[bytes]) -> None:
         running.end(profile.ray)
 
 
-def _show(measures: Measurements) -> None:
-    found = measures
-    rows = [
-        ("objects", f"{found.objects:,}"),
-        ("bytes", render.size(found.bytes)),
-        ("files skipped", f"{found.refused:,}  (never sent to the cluster)"),
-        ("failed requests", f"{found.failed_requests:,} of {found.requests:,}"),
-        ("lost writes", f"{found.lost:,}"),
-        (
-            "longest pause",
-            f"{found.longest_pause_s * 1000:,.0f} ms  (of the writer, for one answer)",
-        ),
-        ("hints", f"{found.most_hints:,} at most; home {found.hints_home_s:.1f} s after the kill"),
-        ("recovery", f"{found.recovery_s:.1f} s from the kill until the node served again"),
-        (
-            "shared set",
-            f"{', '.join(found.cart) or 'empty'}  (eggs were removed while a node was dead)",
-        ),
-        ("siblings", f"{found.siblings} concurrent lists, merged to {found.merged_items} items"),
-        (
-            "fast path",
-            f"{found.fast_path_puts:,} of {found.puts:,} puts "
-            f"({found.fast_path_puts / max(found.puts, 1):.1%}) were served in C",
-        ),
-        (
-            "load",
-            f"{found.bytes / max(found.load_s, 1e-3) / 1e6:,.1f} MB/s, "
-            f"{found.objects / max(found.load_s, 1e-3):,.0f} objects/s",
-        ),
-        ("total", f"{found.total_s:.1f} s"),
-    ]
-    for line in render.table(("", ""), rows, right=frozenset())[1:]:
-        render.show(line)
+def _show(found: Measurements) -> None:
+    load_s, share = max(found.load_s, 1e-3), found.fast_path_puts / max(found.puts, 1)
+    cart = ", ".join(found.cart) or "empty"
+    rows = {
+        "objects": f"{found.objects:,}",
+        "bytes": render.size(found.bytes),
+        "files skipped": f"{found.refused:,}  (never sent to the cluster)",
+        "failed requests": f"{found.failed_requests:,} of {found.requests:,}",
+        "lost writes": f"{found.lost:,}",
+        "longest pause": f"{found.longest_pause_s * 1000:,.0f} ms  (of the writer, for one answer)",
+        "hints": f"{found.most_hints:,} at most; home {found.hints_home_s:.1f} s after the kill",
+        "recovery": f"{found.recovery_s:.1f} s from the kill until the node served again",
+        "shared set": f"{cart}  (eggs were removed while a node was dead)",
+        "siblings": f"{found.siblings} concurrent lists, merged to {found.merged_items} items",
+        "fast path": f"{found.fast_path_puts:,} of {found.puts:,} puts ({share:.1%}) "
+        "were served in C",
+        "load": f"{found.bytes / load_s / 1e6:,.1f} MB/s, {found.objects / load_s:,.0f} objects/s",
+        "total": f"{found.total_s:.1f} s",
+    }
+    for what, text in rows.items():
+        render.show(f"{what:<16} {text}")
     verdict = "nothing was lost" if found.ok else "NOT as it should be"
     render.show(verdict, "green" if found.ok else "red")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import Future
 from contextlib import AsyncExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -31,8 +32,7 @@ class DemoPage:
         self._name = name
         self._service: Service | None = None
         self.is_ready = threading.Event()
-        self._stopped = asyncio.Event()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.stopped: Future[None] = Future()
 
     def note(self, sentence: str) -> None:
         if self._service is not None:
@@ -42,19 +42,14 @@ class DemoPage:
         if self._service is not None and not self._service.poller.ended:
             self._service.poller.ended = sentence
 
-    def stop(self) -> None:
-        if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._stopped.set)
-
     async def serve(self) -> None:
-        """Serve the page until `stop` is called. Sets `is_ready` once startup succeeds or fails."""
-        self._loop = asyncio.get_running_loop()
+        """Serve the page until `stopped` is done. Sets `is_ready` when startup is over."""
         try:
             async with AsyncExitStack() as stack:
                 self._service = await start_server(stack, self._open)
                 self.link = self._service.link
                 self.is_ready.set()
-                await self._stopped.wait()
+                await asyncio.wrap_future(self.stopped)
         finally:
             self.is_ready.set()
 
@@ -78,5 +73,5 @@ def demo_page(name: str, *, wanted: bool) -> Iterator[DemoPage]:
     try:
         yield page
     finally:
-        page.stop()
+        page.stopped.set_result(None)
         thread.join(READY_S)

@@ -25,6 +25,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import Refusal
 from dynamo_ray.cluster.by_address import arguments_for
 from dynamo_ray.cluster.connecting import admin_session, connect_async, credentials_of
+from dynamo_ray.core.messages.kinds import WHERE
 from dynamo_ray.errors import BatchError, DynamoError, UnavailableError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.resolvers import union_of_sets
@@ -32,7 +33,6 @@ from dynamo_ray.resolvers import union_of_sets
 from .. import render
 from ..bulk.inputs import FolderSource
 from ..bulk.items import SizeLimits
-from ..keys.where import WHERE
 
 SKIPPED = frozenset({"site-packages", "dist-packages"})
 SKIPS_SHOWN = 5
@@ -109,7 +109,6 @@ class DemoScript:
         self._skipped: list[Refusal] = []
         self._killed_at = 0.0
         self._cart_key = ""
-        self._recovered = asyncio.Event()
         self.measures = Measurements()
 
     async def play(self) -> Measurements:
@@ -266,7 +265,7 @@ class DemoScript:
     async def _watch(self, victim: NodeStatus) -> None:
         """Measure how long the killed node takes to be suspected, restart and receive its hints."""
         measures = self.measures
-        while not self._recovered.is_set():
+        while measures.hints_home_s < 0:
             status = await self._status()
             since = round(time.monotonic() - self._killed_at, 3)
             node = next(one for one in status.nodes if one.name == victim.name)
@@ -297,7 +296,6 @@ class DemoScript:
             most = self.measures.most_hints
             self._narrator.log(f"all hints are delivered (at most {most:,} were kept)", since)
             self.measures.hints_home_s = since
-            self._recovered.set()
 
     async def _status(self) -> Status:
         """Return the cluster's status. Reconnects, because a restarted node has a new address."""

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import time
 from dataclasses import asdict, is_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .. import render
 from ..exits import Exit, UsageError
 from ..options import JSON, option
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.run import Result
     from dynamo_ray.sim.soak import Soak
 
 
@@ -29,27 +28,14 @@ def run(
         raise UsageError(f"there is no workload {workload!r}; choose from {', '.join(WORKLOADS)}")
     result = run_workload(workload, seed)
     if as_json:
-        render.show_json(_result_as_json(result))
+        names = "seed ok digest events virtual_seconds writes acknowledged exact faults".split()
+        shown = {name: getattr(result, name) for name in names} | {"exact": result.exact._asdict()}
+        verdicts = [asdict(v) if is_dataclass(v) else str(v) for v in result.verdicts]
+        render.show_result("sim/1", **shown, verdicts=verdicts)
     else:
         render.show(result.report())
     if not result.ok:
         raise SystemExit(Exit.FAILED)
-
-
-def _result_as_json(result: Result) -> dict[str, Any]:
-    return {
-        "schema": "dynamo_ray.sim/1",
-        "seed": result.seed,
-        "ok": result.ok,
-        "digest": result.digest,
-        "events": result.events,
-        "virtual_seconds": result.virtual_seconds,
-        "writes": result.writes,
-        "acknowledged": result.acknowledged,
-        "exact": result.exact._asdict(),
-        "faults": list(result.faults),
-        "verdicts": [asdict(v) if is_dataclass(v) else str(v) for v in result.verdicts],
-    }
 
 
 def soak(
@@ -69,9 +55,8 @@ def soak(
     with render.Progress("seeds", seeds) as progress:
         found = run_many(range(first, first + seeds), jobs, draw, clock=time.monotonic)
     if as_json:
-        shown = {"schema": "dynamo_ray.soak/1", "ok": found.ok, **asdict(found)}
-        shown |= {"exact": found.exact._asdict(), "failed": [one.seed for one in found.failed]}
-        render.show_json(shown)
+        plain = {"exact": found.exact._asdict(), "failed": [one.seed for one in found.failed]}
+        render.show_result("soak/1", ok=found.ok, **(asdict(found) | plain))
     else:
         render.show(found.report())
     if not found.ok:

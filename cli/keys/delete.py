@@ -30,7 +30,7 @@ from ..options import (
 from . import exact as exactly
 from .list_keys import key_space, keys_text, no_keys_text
 from .put import CONTEXT, condition, context_bytes, written_as_json
-from .trace import Output, tracing
+from .trace import Output, Traces
 
 BATCH_KEYS = 1000
 SHOWN = 2
@@ -68,7 +68,7 @@ async def delete(
     context, w, if_version = deleting.context, deleting.w, deleting.if_version
     others = {"--context": context, "--write": w, "--strict": quorum.strict}
     others |= {"--force": deleting.force}
-    is_exact = exactly.check_kind(exact, {"--if-version": if_version}, others)
+    exactly.check_kind(exact, {"--if-version": if_version}, others)
     if deleting.prefix is not None:
         single_key = {"a KEY": key, "--context": context, "--if-version": if_version}
         single_key |= {"--force": deleting.force or None}
@@ -78,36 +78,32 @@ async def delete(
                 f"--prefix cannot be combined with {(*wrong, '--trace')[0]}; omit one of them"
             )
         options = {"timeout_s": quorum.timeout}
-        options |= {} if is_exact else {"w": w, "strict": quorum.strict}
-        await _delete_prefix(deleting.prefix, target, change, options, is_exact, output.as_json)
+        options |= {} if exact else {"w": w, "strict": quorum.strict}
+        await _delete_prefix(deleting.prefix, target, change, options, exact, output.as_json)
         return
     if key is None:
         raise UsageError(NO_KEY)
     if change.yes or change.dry_run:
         raise UsageError("--yes and --dry-run need --prefix; omit them to delete a single key")
-    if is_exact:
+    if exact:
         options = condition(if_version)
     else:
         options = {"context": context_bytes(context), "w": w, "strict": quorum.strict}
-    with tracing(output.trace) as traces:
+    with Traces(output.trace) as traces:
         async with connected(target) as (client, _):
             is_shown, message = not output.as_json, ""
-            if is_exact or deleting.force:
-                was_there = is_shown and await exactly.has_value(
-                    client, key, is_exact, quorum.timeout
-                )
+            if exact or deleting.force:
+                was_there = is_shown and await exactly.has_value(client, key, exact, quorum.timeout)
             else:
                 was_there = await shared.check_plain_write(client, key, None, quorum.timeout)
-            space: Any = client.with_options(trace=traces.callback)
+            space = key_space(client.with_options(trace=traces.callback), exact)
             with exactly.refusal_as_json(key, output.as_json):
-                written = await (space.exact if is_exact else space).delete(
-                    key_bytes(key), timeout_s=quorum.timeout, **options
-                )
+                written = await space.delete(key_bytes(key), timeout_s=quorum.timeout, **options)
             if is_shown:
-                message = await exactly.deleted_text(
-                    client, key, is_exact, quorum.timeout, was_there
-                )
-        traces.report(message, key, written_as_json(written, is_exact), output.as_json)
+                name = render.quoted(key)
+                message = f"{name} held nothing" if was_there is False else f"deleted {name}"
+                message += await exactly.other_kind_advice(client, key, exact, quorum.timeout)
+        traces.report(message, key, written_as_json(written, exact), output.as_json)
 
 
 async def _delete_prefix(
@@ -118,23 +114,24 @@ async def _delete_prefix(
     `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
     """
     async with connected(target) as connection:
-        listing = key_space(connection, exact).keys(
-            key_bytes(prefix), timeout_s=options["timeout_s"]
-        )
-        found = await _collect(listing)
-    if found and not confirmed(
-        change, f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
-    ):
-        return
+        space, found = key_space(connection.client, exact), []
+        with render.Progress("looking", 0) as progress:
+            async for key in space.keys(key_bytes(prefix), timeout_s=options["timeout_s"]):
+                found.append(key)
+                if len(found) % BATCH_KEYS == 0:
+                    progress.at(0, f"{len(found):,} keys")
     failures: dict[bytes, DynamoError] = {}
     if found:
+        plan = f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
+        if not confirmed(change, plan):
+            return
         # Reconnect, because the user may have taken a long time to confirm.
         async with connected(target) as connection:
-            failures = await _delete(key_space(connection, exact), found, options)
+            failures = await _delete(key_space(connection.client, exact), found, options)
     deleted = len(found) - len(failures)
     if as_json:
         fields = {**render.named("prefix", key_bytes(prefix)), "deleted": deleted}
-        render.show_json({"schema": "dynamo_ray.delete/1", **fields, "failed": len(failures)})
+        render.show_result("delete/1", **fields, failed=len(failures))
     else:
         done = f"deleted {keys_text(prefix, exact, deleted)}"
         render.log(done if found else no_keys_text(prefix, exact))
@@ -146,16 +143,6 @@ async def _delete_prefix(
             f"{len(failures):,} keys were not deleted (for example {named}: {error}); "
             "run the same command again to retry",
         )
-
-
-async def _collect(listing: Any) -> list[bytes]:
-    found: list[bytes] = []
-    with render.Progress("looking", 0) as progress:
-        async for key in listing:
-            found.append(key)
-            if len(found) % BATCH_KEYS == 0:
-                progress.at(0, f"{len(found):,} keys")
-    return found
 
 
 def _sample(found: Sequence[bytes]) -> str:

@@ -40,8 +40,8 @@ EXACT_KEY = required("KEY", "The exact key, as text.")
 
 def check_kind(
     exact: bool, only_exact: Mapping[str, Any], only_ordinary: Mapping[str, Any]
-) -> bool:
-    """Check that the command's options are compatible with the --exact flag, and return `exact`.
+) -> None:
+    """Check that the command's options are compatible with the --exact flag.
 
     Both mappings hold option values by option name. Raises UsageError if an `only_exact` option is
     set without --exact, or an `only_ordinary` option is set with it.
@@ -53,7 +53,6 @@ def check_kind(
         raise UsageError(f"{wrong[0]} cannot be combined with --exact; omit one of them")
     if wrong:
         raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
-    return exact
 
 
 async def has_value(
@@ -79,13 +78,6 @@ async def other_kind_advice(
     if exact:
         return "; there is an ordinary key of that name: leave out --exact for it"
     return "; there is an exact key of that name: add --exact for it"
-
-
-async def deleted_text(
-    client: AsyncClient, key: str, exact: bool, timeout_s: float | None, was_there: bool | None
-) -> str:
-    name, elsewhere = render.quoted(key), await other_kind_advice(client, key, exact, timeout_s)
-    return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
 
 
 async def add(

@@ -17,7 +17,7 @@ from ..exits import CommandError, Exit, UsageError
 from ..options import EXACT, NO_KEY, ONE_KEY, QUORUM, Quorum, Target, flag, key_bytes, option
 from . import exact as exactly
 from . import list_keys
-from .trace import Output, tracing
+from .trace import Output, Traces
 
 if TYPE_CHECKING:
     from dynamo_ray.client.results import Found
@@ -57,31 +57,29 @@ async def get(
     key: the key, a tab and the value.
     """
     others = {"--read": reading.r, "--all": reading.every, "--strict": quorum.strict}
-    is_exact = exactly.check_kind(exact, {}, others)
+    exactly.check_kind(exact, {}, others)
     if reading.prefix:
         if key is not None or output.trace:
             wrong = "--trace" if key is None else "a KEY"
             raise UsageError(f"--prefix cannot be combined with {wrong}; omit one of them")
-        await _get_prefix(reading, quorum, target, is_exact, output.as_json)
+        await _get_prefix(reading, quorum, target, exact, output.as_json)
         return
     if key is None:
         raise UsageError(NO_KEY)
-    with tracing(output.trace) as traces:
+    with Traces(output.trace) as traces:
         async with connected(target) as (client, _):
-            space: Any = client.with_options(trace=traces.callback)
-            options = {"r": reading.r, "strict": quorum.strict}
-            if is_exact:
-                space, options = space.exact, {}
+            space = list_keys.key_space(client.with_options(trace=traces.callback), exact)
+            options = {} if exact else {"r": reading.r, "strict": quorum.strict}
             found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **options)
             elsewhere = ""
             if not found.found:
-                elsewhere = await exactly.other_kind_advice(client, key, is_exact, quorum.timeout)
-        if not is_exact and found.degraded:
+                elsewhere = await exactly.other_kind_advice(client, key, exact, quorum.timeout)
+        if not exact and found.degraded:
             render.log(f"degraded: {DEGRADED}", "yellow")
-        siblings = [] if is_exact else shared.shown_siblings(found)
+        siblings = [] if exact else shared.shown_siblings(found)
         if problem := shared.problem_of(siblings):
             render.log(f"note: {problem}", "yellow")
-        if output.as_json and is_exact:
+        if output.as_json and exact:
             render.show_json(exactly.found_as_json(key_bytes(key), found) | traces.as_json())
         elif output.as_json:
             render.show_json(found_as_json(key_bytes(key), found, siblings) | traces.as_json())
@@ -90,7 +88,7 @@ async def get(
                 render.show_json({"sibling": position, **one.as_json()}, pretty=False)
         if not found.found:
             raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
-        values = [found.value] if is_exact else shared.distinct_texts(siblings)
+        values = [found.value] if exact else shared.distinct_texts(siblings)
         if len(values) == 1 and not (output.as_json or reading.every):
             is_shared = bool(siblings and siblings[0].type_name)
             render.show_value(values[0] + b"\n" * is_shared)
@@ -116,17 +114,14 @@ async def _get_prefix(
     reading: GetOptions, quorum: Quorum, target: Target, exact: bool, as_json: bool
 ) -> None:
     prefix, every = reading.prefix or "", reading.every
-    options = {} if exact else {"r": reading.r}
+    options = {"timeout_s": quorum.timeout} | ({} if exact else {"r": reading.r})
     is_empty, is_degraded, ambiguous = True, False, 0
     conflicts: list[bytes] = []
     unreadable: dict[bytes, str] = {}
     async with connected(target) as connection:
-        client = connection.client.with_options(strict=quorum.strict)
-        space: Any = client.exact if exact else client
+        space = list_keys.key_space(connection.client.with_options(strict=quorum.strict), exact)
         with suppress(BrokenPipeError):  # the reader has closed the pipe
-            async for key, found in space.scan(
-                key_bytes(prefix), timeout_s=quorum.timeout, **options
-            ):
+            async for key, found in space.scan(key_bytes(prefix), **options):
                 is_empty = False
                 siblings = [] if exact else shared.shown_siblings(found)
                 values = [found.value] if exact else shared.distinct_texts(siblings)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from .. import render
-from ..connect import ClusterAccess, connected
+from ..connect import connected
 from ..exits import CommandError, Exit
 from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_bytes, option
 
@@ -38,7 +38,7 @@ async def keys(
     """
     options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
     async with connected(target) as connection:
-        found = key_space(connection, exact).keys(
+        found = key_space(connection.client, exact).keys(
             key_bytes(prefix), after=key_bytes(after) if after else None, **options
         )
         is_empty = True
@@ -47,8 +47,10 @@ async def keys(
                 is_empty = False
                 if as_json:
                     render.show_json(render.named("key", key), pretty=False)
+                elif sys.stdout.isatty():
+                    render.show(printable(key))
                 else:
-                    _show(key)
+                    sys.stdout.buffer.write(key + b"\n")
     if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
         render.log(no_keys_text(prefix, exact))
     if found.degraded:
@@ -59,15 +61,8 @@ async def keys(
         )
 
 
-def key_space(connection: ClusterAccess, exact: bool) -> Any:
-    return connection.client.exact if exact else connection.client
-
-
-def _show(key: bytes) -> None:
-    if not sys.stdout.isatty():
-        sys.stdout.buffer.write(key + b"\n")
-        return
-    render.show(printable(key))
+def key_space(client: Any, exact: bool) -> Any:
+    return client.exact if exact else client
 
 
 def printable(key: bytes) -> str:
@@ -81,8 +76,6 @@ def no_keys_text(prefix: str, exact: bool) -> str:
 
 
 def keys_text(prefix: str, exact: bool, count: int | None = None) -> str:
-    kind, one = "exact " if exact else "", count == 1
     number = "" if count is None else f"{count:,} "
-    return f"{number}{kind}key{'' if one else 's'} that begin{'s' if one else ''} with " + (
-        render.quoted(prefix)
-    )
+    which = "key that begins" if count == 1 else "keys that begin"
+    return f"{number}{'exact ' * exact}{which} with {render.quoted(prefix)}"

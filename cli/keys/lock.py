@@ -136,8 +136,7 @@ async def _spawn(argv: Sequence[str], has_group: bool) -> asyncio.subprocess.Pro
     try:
         return await asyncio.create_subprocess_exec(*argv, process_group=0 if has_group else None)
     except OSError as error:
-        message = f"{argv[0]} cannot be run: {error.strerror or error}"
-        raise UsageError(message) from error
+        raise UsageError(f"{argv[0]} cannot be run: {error.strerror or error}") from error
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +27,8 @@ from ..options import (
     option,
 )
 from . import exact as exactly
-from .trace import Output, tracing
+from .list_keys import key_space
+from .trace import Output, Traces
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
@@ -38,8 +38,6 @@ CONTEXT = option(
     "The context printed by `get --json`. Only the values seen by that read are replaced.",
     metavar="BASE64",
 )
-
-
 STANDARD_INPUT = "-"
 
 
@@ -80,30 +78,28 @@ async def put(
     options: dict[str, Any]
     others: dict[str, Any] = {"--context": writing.context, "--concurrent": writing.concurrent}
     others |= {"--write": writing.w, "--strict": quorum.strict, "--force": writing.force}
-    is_exact = exactly.check_kind(writing.exact, conditions, others)
+    exactly.check_kind(writing.exact, conditions, others)
     if writing.if_absent and writing.if_version is not None:
         raise UsageError("--if-absent and --if-version are mutually exclusive; pass only one")
     if writing.concurrent and writing.context is not None:
         raise UsageError("--concurrent and --context are mutually exclusive; pass only one")
-    if is_exact:
+    if writing.exact:
         options = {"if_absent": writing.if_absent, **condition(writing.if_version)}
     else:
         seen = b"" if writing.concurrent else context_bytes(writing.context)
         options = {"context": seen, "w": writing.w, "strict": quorum.strict}
     options |= {"ttl_s": writing.ttl, "timeout_s": quorum.timeout}
-    with tracing(output.trace) as traces:
+    with Traces(output.trace) as traces:
         async with connected(target) as (client, _):
             data = await read_value(value, file, client)
-            if not (is_exact or writing.force):
+            if not (writing.exact or writing.force):
                 await shared.check_plain_write(client, key, data, quorum.timeout)
-            space: Any = client.with_options(trace=traces.callback)
+            space = key_space(client.with_options(trace=traces.callback), writing.exact)
             with exactly.refusal_as_json(key, output.as_json):
-                written = await (space.exact if is_exact else space).put(
-                    key_bytes(key), data, **options
-                )
+                written = await space.put(key_bytes(key), data, **options)
         message = f"put {render.quoted(key)}: {render.size(len(data))}"
-        message += f", version {written.version}" if is_exact else ""
-        traces.report(message, key, written_as_json(written, is_exact), output.as_json)
+        message += f", version {written.version}" if writing.exact else ""
+        traces.report(message, key, written_as_json(written, writing.exact), output.as_json)
 
 
 def condition(if_version: int | None) -> dict[str, Any]:
@@ -121,7 +117,7 @@ def context_bytes(text: str | None) -> bytes | None:
         return None
     try:
         context = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         context = b""
     if not context:
         # An empty context means "replace nothing", which a typo must not trigger.

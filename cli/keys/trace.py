@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +25,7 @@ class Output:
 
 
 class Traces:
-    """Collects the request traces of a command. Pass `callback` as the client's `trace` option."""
+    """Collects the request traces that a client passes to `callback`, and prints them on exit."""
 
     def __init__(self, is_wanted: bool) -> None:
         self._requests: list[Trace] = []
@@ -50,17 +48,10 @@ class Traces:
         else:
             render.log(message)
 
-    def draw(self) -> None:
+    def __enter__(self) -> Traces:
+        return self
+
+    def __exit__(self, *_: object) -> None:
         width = shutil.get_terminal_size().columns if sys.stderr.isatty() else WIDTH
         for one in self._requests:
             render.log(f"\n{one.draw(min(max(width, WIDTH), MAX_WIDTH))}\n")
-
-
-@contextmanager
-def tracing(is_wanted: bool) -> Iterator[Traces]:
-    """Yield a trace collector, and print its traces when the block exits, even after an error."""
-    traces = Traces(is_wanted)
-    try:
-        yield traces
-    finally:
-        traces.draw()

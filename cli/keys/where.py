@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
+from dynamo_ray.core.messages.kinds import WHERE
 from dynamo_ray.errors import KeyTooLargeError
 
 from .. import render
@@ -15,7 +16,6 @@ from ..options import EXACT, JSON, KEY, Target, key_bytes
 if TYPE_CHECKING:
     from dynamo_ray.admin.votes import Vote
 
-WHERE = 34
 NO_MAJORITY = "the key cannot be read or written until more owners recover"
 
 
@@ -38,7 +38,7 @@ async def where(target: Target, key: str = KEY, exact: bool = EXACT, as_json: bo
         [place] = await connection.client._ask(WHERE, [key_bytes(key)])
     if as_json:
         named = render.named("key", key_bytes(key))
-        render.show_json({"schema": "dynamo_ray.where/1", **named, **place})
+        render.show_result("where/1", **named, **place)
         return
     render.show(f"partition  {place['partition']}")
     render.show(f"owners     {_named(place['owners'], place['suspected'])}")
@@ -52,7 +52,7 @@ def _show_votes(key: str, partition: int, votes: list[Vote], as_json: bool) -> N
     if as_json:
         named = render.named("key", key_bytes(key))
         shown = {"partition": partition, "needed": needed, "owners": [*map(asdict, votes)]}
-        render.show_json({"schema": "dynamo_ray.where_exact/1", **named, **shown})
+        render.show_result("where_exact/1", **named, **shown)
     else:
         render.show(f"partition  {partition}")
         for one in votes:

@@ -32,7 +32,7 @@ def logs(
     found = _collect(name, member)
     if found.processes and as_json:
         processes = [one._asdict() for one in found.processes]
-        render.show_json({"schema": "dynamo_ray.logs/1", "member": member, "processes": processes})
+        render.show_result("logs/1", member=member, processes=processes)
     else:
         _show(member, found)
     if found.unanswered:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from statistics import fmean
 from textwrap import wrap
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -28,12 +29,7 @@ OTHER = ("╱", "yellow")
 STATE_LABELS = {"recovering": "reads back", "silent": "hangs", "read-only": "disk full"}
 LEVELS = {"bad": "red", "good": "green", "": ""}
 # Replacements for terminals that show only ASCII.
-ASCII = str.maketrans(
-    {
-        **dict(zip(BLOCKS, "._-=+*%#", strict=True)),
-        **dict(zip("●◆▲✖━╳╱–…", "*+!x-X/-~", strict=True)),
-    }
-)
+ASCII = str.maketrans(BLOCKS, "._-=+*%#") | str.maketrans("●◆▲✖━╳╱–…", "*+!x-X/-~")
 # Optional table columns are shown only if the time axis keeps at least this width.
 AXIS = 32
 UNKNOWN = "–"
@@ -44,24 +40,17 @@ StyledText = tuple[str, str]
 
 
 class TableColumn(NamedTuple):
-    """A column of the member table in `dynamo-ray top`.
-
-    - `render`: a function that returns the text to show for a member.
-    - `what`: the name of the metric shown, used to highlight members with outlying values.
-    """
+    """A column of the member table in `dynamo-ray top`, which shows one field of MemberRow."""
 
     head: str
     width: int
-    render: Callable[[MemberRow], str]
-    what: str = ""
+    field: str
+    format: Callable[[float], str] = "{:,.0f}".format
 
-
-def _known(format_number: Callable[[float], str], name: str) -> Callable[[MemberRow], str]:
-    def cell(row: MemberRow) -> str:
-        number = getattr(row, name)
-        return UNKNOWN if number is None else format_number(number)
-
-    return cell
+    def render(self, row: MemberRow) -> str:
+        number = getattr(row, self.field)
+        is_estimate = self.field == "keys" and row.keys_estimated
+        return UNKNOWN if number is None else "~" * is_estimate + self.format(number)
 
 
 def latency(seconds: float) -> str:
@@ -71,24 +60,16 @@ def latency(seconds: float) -> str:
     return f"{ms:.2f} ms" if ms < 0.995 else f"{ms:.1f} ms" if ms < 9.95 else f"{ms:.0f} ms"
 
 
-def _share(part: float) -> str:
-    return f"{part:.0%}"
-
-
-def _count(number: float) -> str:
-    return f"{number:,.0f}"
-
-
 TABLE_COLUMNS = (
-    TableColumn("REQ/S", 7, _known(_count, "rate")),
-    TableColumn("99 %", 7, _known(latency, "p99_s"), "p99_s"),
-    TableColumn("BUSY", 5, _known(_share, "busy"), "busy"),
-    TableColumn("KEYS", 10, lambda row: "~" * row.keys_estimated + _known(_count, "keys")(row)),
-    TableColumn("MEMORY", 6, _known(_share, "memory")),
-    TableColumn("DATA", 8, _known(size, "bytes")),
-    TableColumn("KEPT", 7, _known(_count, "hints")),
-    TableColumn("FSYNC", 7, _known(latency, "fsync_s"), "fsync_s"),
-    TableColumn("DISK", 5, _known(_share, "disk")),
+    TableColumn("REQ/S", 7, "rate"),
+    TableColumn("99 %", 7, "p99_s", latency),
+    TableColumn("BUSY", 5, "busy", "{:.0%}".format),
+    TableColumn("KEYS", 10, "keys"),
+    TableColumn("MEMORY", 6, "memory", "{:.0%}".format),
+    TableColumn("DATA", 8, "bytes", size),
+    TableColumn("KEPT", 7, "hints"),
+    TableColumn("FSYNC", 7, "fsync_s", latency),
+    TableColumn("DISK", 5, "disk", "{:.0%}".format),
 )
 MIN_COLUMNS = 2
 
@@ -121,10 +102,8 @@ class Axis(NamedTuple):
         late = math.ceil(LATE_S / self.shown_s * self.width)
         for place, numbers in enumerate(found):  # fill short gaps with the previous value
             if not numbers:
-                known = (
-                    at for at in range(place - 1, place - 1 - late, -1) if at >= 0 and found[at]
-                )
-                joined[place] = next((joined[at] for at in known), None)
+                earlier = reversed(range(max(0, place - late), place))
+                joined[place] = next((joined[at] for at in earlier if found[at]), None)
         return joined
 
 
@@ -192,7 +171,7 @@ def _head(summary: Summary, width: int) -> Iterator[list[StyledText]]:
 def _graphs(
     summary: Summary, columns: Columns, axis: Axis, used: int
 ) -> Iterator[list[StyledText]]:
-    reads, writes = (axis.spread(columns, name, _mean) for name in ("reads", "writes"))
+    reads, writes = (axis.spread(columns, name, fmean) for name in ("reads", "writes"))
     sums = [None if r is None else r + (w or 0) for r, w in zip(reads, writes, strict=True)]
     now = summary.now
     rate = UNKNOWN if now.reads is None else f"{now.reads + (now.writes or 0):,.0f}/s"
@@ -211,10 +190,6 @@ def _graphs(
         rate = UNKNOWN if redis.rate is None else f"{redis.rate:,.0f}/s"
         where = ", ".join(redis.urls) or f"port {redis.port}, not listening"
         yield [(what, ""), (f" {rate}".rjust(used - len(what)), "bold"), (f"  {where}", "dim")]
-
-
-def _mean(numbers: list[float]) -> float:
-    return sum(numbers) / len(numbers)
 
 
 def _logs(numbers: Sequence[float | None]) -> list[float | None]:
@@ -245,11 +220,11 @@ def _member(
     row: MemberRow, runs: Runs, axis: Axis, cells: Sequence[TableColumn], name_width: int
 ) -> list[StyledText]:
     state = row.state.partition(" ")[0]
-    colour = {"━": "green"}.get(TRACKS.get(state, OTHER)[0], TRACKS.get(state, OTHER)[1])
+    colour = "green" if state == "up" else TRACKS.get(state, OTHER)[1]
     line: list[StyledText] = [(row.name.ljust(name_width + 2), "bold")]
     line.append((STATE_LABELS.get(state, row.label or state).ljust(10), colour))
     for cell in cells:
-        style = "bold yellow" if cell.what in row.odd else ""
+        style = "bold yellow" if cell.field in row.odd else ""
         line.append((f"  {cell.render(row):>{cell.width}}", style))
     return [*line, ("  ", ""), *_track(runs.get(row.name, ()), axis)]
 

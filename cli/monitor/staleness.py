@@ -57,7 +57,7 @@ def _table(found: Staleness) -> list[str]:
         [f"{age:g} ms", *(text for r, w in pairs for text in _cell(cells[age, r, w]))]
         for age in dict.fromkeys(one.age_ms for one in rows)
     ]
-    table = render.table(heads, lines, frozenset(range(len(heads))))
+    table = render.table(heads, lines, right=range(len(heads)))
     probes = f"{found.probes:,} probe{'s' * (found.probes != 1)}"
     title = f"Reads that miss a write acknowledged so long before they began ({probes}):"
     return [title, *table, ""]

@@ -17,7 +17,7 @@ from ..add_ons import redis_port
 from ..connect import ClusterAccess, connected
 from ..exits import Exit
 from ..options import JSON, Target, option
-from .status_warnings import have_exact, names_by_encryption, warnings_of, why_down
+from .status_warnings import have_exact, is_any_encrypted, warnings_of, why_down
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
@@ -127,7 +127,7 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
 
 def _encrypted(known: Status) -> str:
     if not known.encrypted:
-        return "   encrypted in part" if names_by_encryption(known)[True] else ""
+        return "   encrypted in part" if is_any_encrypted(known) else ""
     if known.certificates_expire is None:
         return "   encrypted"
     until = time.strftime("%Y-%m-%d", time.gmtime(known.certificates_expire))
@@ -141,7 +141,7 @@ def _table(nodes: Sequence[NodeStatus]) -> list[str]:
     rows = [[_cell(node, name) for name in heads] for node in nodes]
     spare = ["HOLD", "PID", "ZONE"] if any(node.zone for node in nodes) else ["ZONE", "HOLD", "PID"]
     spare += ["EXACT"] if "EXACT" in heads else []
-    right = frozenset(map(heads.index, NUMBERS.intersection(heads)))
+    right = [at for at, name in enumerate(heads) if name in NUMBERS]
     return render.table(heads, rows, right, list(map(heads.index, spare)))
 
 

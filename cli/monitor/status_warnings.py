@@ -76,12 +76,8 @@ def _advice(known: Status) -> Iterator[str]:
 
 def _versions(known: Status) -> list[str]:
     runs: dict[str, list[str]] = {}
-    for node in known.nodes:
-        if node.pid:
-            runs.setdefault(node.version, []).append(node.name)
-    for one in known.coordinators:
-        if one.get("epoch"):
-            runs.setdefault(one.get("version", ""), []).append(one["name"])
+    for name, version in _of_answering(known, "version"):
+        runs.setdefault(version or "", []).append(name)
     if len(runs) < 2:
         return []
     who = "; ".join(f"{version or 'earlier'}: {', '.join(runs[version])}" for version in runs)
@@ -89,21 +85,20 @@ def _versions(known: Status) -> list[str]:
 
 
 def _encryption(known: Status) -> list[str]:
-    names_by = names_by_encryption(known)
-    if not (names_by[True] and names_by[False]):
+    if not is_any_encrypted(known):
         return []
-    names = ", ".join(names_by[False])
+    names = ", ".join(name for name, tls in _of_answering(known, "tls") if not tls)
     again = "repeat `dynamo-ray upgrade --encrypt` with the same value to continue"
-    return [f"not encrypted, unlike the others: {names}; {again}"]
+    return [f"not encrypted, unlike the others: {names}; {again}"] if names else []
 
 
-def names_by_encryption(known: Status) -> dict[bool, list[str]]:
-    members = [(node.name, node.tls) for node in known.nodes if node.pid]
-    members += [(one["name"], one.get("tls", {})) for one in known.coordinators if one.get("epoch")]
-    return {
-        encrypted: [name for name, tls in members if bool(tls) is encrypted]
-        for encrypted in (True, False)
-    }
+def is_any_encrypted(known: Status) -> bool:
+    return any(tls for _, tls in _of_answering(known, "tls"))
+
+
+def _of_answering(known: Status, field: str) -> list[tuple[str, Any]]:
+    nodes = [(node.name, getattr(node, field)) for node in known.nodes if node.pid]
+    return nodes + [(one["name"], one.get(field)) for one in known.coordinators if one.get("epoch")]
 
 
 def why_down(known: Status, node: NodeStatus) -> str:

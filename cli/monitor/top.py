@@ -10,8 +10,8 @@ import sys
 import termios
 import tty
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING
 
 from ..connect import connected
 from ..options import Target
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 1.0
 SIZE = ("COLUMNS", "LINES")
-# Computing a rate takes two samples.
-POLLS = 2
 PLAIN_WIDTH = 100
 
 
@@ -41,15 +39,11 @@ async def top(target: Target) -> None:
             if sys.stdout.isatty():
                 await _monitor(collector, history)
             else:
-                await _print_once(collector, history)
-
-
-async def _print_once(collector: Collector, history: History) -> None:
-    for sample in range(POLLS):
-        await asyncio.sleep(INTERVAL_S if sample else 0)
-        history.add(await collector.poll())
-    for text in _render(history, PLAIN_WIDTH):
-        print(text.plain)
+                history.add(await collector.poll())
+                await asyncio.sleep(INTERVAL_S)  # computing a rate takes two samples
+                history.add(await collector.poll())
+                for text in _render(history, PLAIN_WIDTH):
+                    print(text.plain)
 
 
 async def _monitor(collector: Collector, history: History) -> None:
@@ -90,51 +84,45 @@ def _full_screen(
         lines = _render(history, console.width, console.height, console.options.ascii_only)
         live.update(Text("\n").join(lines or [Text("Asking the members …")]), refresh=True)
 
-    def suspend() -> None:
-        live.stop()
-        keyboard.restore()
-        os.kill(os.getpid(), signal.SIGSTOP)
-        keyboard.capture()
-        live.start()
+    def take_terminal() -> None:
+        terminal.enter_context(_keyboard(ended))
+        terminal.enter_context(live)
         draw()
 
-    with _Keyboard(ended) as keyboard, live:
+    def suspend() -> None:
+        terminal.close()
+        os.kill(os.getpid(), signal.SIGSTOP)
+        take_terminal()
+
+    with ExitStack() as terminal:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, ended.set)
         loop.add_signal_handler(signal.SIGWINCH, draw)
         loop.add_signal_handler(signal.SIGTSTP, suspend)
-        draw()
+        take_terminal()
         yield draw
 
 
-class _Keyboard:
-    def __init__(self, ended: asyncio.Event) -> None:
-        self._ended = ended
-        self._before: list[Any] = []
+@contextmanager
+def _keyboard(ended: asyncio.Event) -> Iterator[None]:
+    """Within the block, read single key presses, and set `ended` for q, Escape or end of input."""
+    if not sys.stdin.isatty():
+        yield
+        return
 
-    def __enter__(self) -> _Keyboard:
-        if sys.stdin.isatty():
-            asyncio.get_running_loop().add_reader(sys.stdin.fileno(), self._read)
-            self._before = termios.tcgetattr(sys.stdin.fileno())
-            self.capture()
-        return self
+    def read() -> None:
+        if os.read(stdin, 64) in (b"q", b"Q", b"\x1b", b""):
+            ended.set()
 
-    def __exit__(self, *_: object) -> None:
-        if self._before:
-            asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
-            self.restore()
-
-    def capture(self) -> None:
-        if self._before:
-            tty.setcbreak(sys.stdin.fileno())
-
-    def restore(self) -> None:
-        if self._before:
-            termios.tcsetattr(sys.stdin.fileno(), termios.TCSADRAIN, self._before)
-
-    def _read(self) -> None:
-        if os.read(sys.stdin.fileno(), 64) in (b"q", b"Q", b"\x1b", b""):
-            self._ended.set()
+    stdin, loop = sys.stdin.fileno(), asyncio.get_running_loop()
+    before = termios.tcgetattr(stdin)
+    loop.add_reader(stdin, read)
+    tty.setcbreak(stdin)
+    try:
+        yield
+    finally:
+        loop.remove_reader(stdin)
+        termios.tcsetattr(stdin, termios.TCSADRAIN, before)
 
 
 def _render(

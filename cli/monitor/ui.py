@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING
 
 import typer
@@ -76,8 +76,6 @@ async def start_server(
     if address is not None:
         return await stack.enter_async_context(serve_site(connect, *address, token))
     for port in range(PORT, PORT + PORTS):
-        try:
+        with suppress(BadRequestError):  # the port is in use
             return await stack.enter_async_context(serve_site(connect, LOOPBACK, port, token))
-        except BadRequestError:  # the port is in use
-            continue
     return await stack.enter_async_context(serve_site(connect, LOOPBACK, 0, token))

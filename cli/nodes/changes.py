@@ -6,6 +6,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from .. import render
@@ -15,7 +16,6 @@ from ..options import Target, flag, option
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
-    from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.cluster.node_changes import Transfers
     from dynamo_ray.cluster.node_plans import Planner
     from dynamo_ray.core.membership.plan import Plan
@@ -58,21 +58,11 @@ def progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
             yield lambda transfers: bar.moved(transfers.left, transfers.bytes)
 
 
-def report(
-    as_json: bool,
-    schema: str,
-    cluster: Cluster,
-    node: str | None,
-    plan: dict[str, Any],
-    message: str,
-) -> None:
-    if not as_json:
+def report(as_json: bool, schema: str, plan: dict[str, Any], message: str, **fields: str) -> None:
+    if as_json:
+        render.show_result(schema, name=plan["name"], **fields, moves=plan["moves"])
+    else:
         render.log(message)
-        return
-    fields: dict[str, Any] = {"schema": f"dynamo_ray.{schema}/1", "name": cluster.name}
-    if node is not None:
-        fields["node"] = node
-    render.show_json(fields | {"moves": plan["moves"]})
 
 
 async def preview_plan(
@@ -90,26 +80,22 @@ async def preview_plan(
     async with connected(target, members_only=True) as connection:
         current = connection.client.session.placement().ring
         status = await connection.status()
-    planned = planner(current, _states(status))
-    shown = _plan_as_json(planned, status)
+    states = {node.name: node.state for node in status.nodes}
+    planned = planner(current, states)
+    shown = _plan_as_json(planned, status, states)
     show(shown)
-    check_safety(planned, _states(status), status.w, forced)
+    check_safety(planned, states, status.w, forced)
     return shown
 
 
-def _states(status: Status) -> dict[str, str]:
-    return {node.name: node.state for node in status.nodes}
-
-
-def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
+def _plan_as_json(planned: Plan, status: Status, states: dict[str, str]) -> dict[str, Any]:
     from dynamo_ray.cluster.node_plans import live_nodes, spread_warning, zone_notice
     from dynamo_ray.core.membership.ring import by_name
 
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
-    up = live_nodes(planned.before, _states(status))
-    gives, gets = (
-        Counter(getattr(m, role) for m in planned.moves) for role in ("source", "target")
-    )
+    up = live_nodes(planned.before, states)
+    gives = Counter(move.source for move in planned.moves)
+    gets = Counter(move.target for move in planned.moves)
     copy_bytes = _bytes_per_copy(planned, status)
     nodes: list[dict[str, Any]] = [
         {
@@ -147,16 +133,9 @@ def _bytes_per_copy(planned: Plan, status: Status) -> float:
 
 
 def show_plan(shown: dict[str, Any], show: Callable[..., None]) -> None:
+    counts = itemgetter("before", "after", "gives", "gets")
     rows = [
-        (
-            one["name"],
-            one["zone"] or "-",
-            str(one["before"]),
-            str(one["after"]),
-            str(one["gives"]),
-            str(one["gets"]),
-            render.size(one["gets_bytes"]),
-        )
+        (one["name"], one["zone"] or "-", *counts(one), render.size(one["gets_bytes"]))
         for one in shown["nodes"]
     ]
     heads = ("NODE", "ZONE", "COPIES", "AFTER", "GIVES", "GETS", "ABOUT")

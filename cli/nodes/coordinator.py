@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
 from ..exits import UsageError
 from ..options import JSON, Change, Target, required
-
-if TYPE_CHECKING:
-    from dynamo_ray.core.membership.pool import Scaling
 
 
 def scale(
@@ -33,32 +28,16 @@ def scale(
     name = cluster.name
     plan = cluster.scale_coordinators(count, dry_run=True)
     if plan.starts or plan.ends:
-        if not confirmed(
-            change, f"scale cluster {name} to {len(plan.wanted)} coordinators: {_describe(plan)}"
-        ):
+        parts = ("start", plan.starts), ("end", plan.ends)
+        how = "; ".join(f"{verb} {', '.join(names)}" for verb, names in parts if names)
+        if not confirmed(change, f"scale cluster {name} to {len(plan.wanted)} coordinators: {how}"):
             return
         with render.print_logs("dynamo_ray.pool"):
             plan = cluster.scale_coordinators(count)
     else:
         if not change.dry_run:
             cluster.scale_coordinators(count)  # records whether the number is fixed
-        render.log(f"cluster {name} has {_named(plan.wanted)} already")
+        render.log(f"cluster {name} has {', '.join(plan.wanted)} already")
     if as_json:
-        render.show_json(
-            {
-                "schema": "dynamo_ray.coordinators/1",
-                "name": name,
-                "coordinators": list(plan.wanted),
-                "started": list(plan.starts),
-                "ended": list(plan.ends),
-            }
-        )
-
-
-def _describe(plan: Scaling) -> str:
-    parts = ("start", plan.starts), ("end", plan.ends)
-    return "; ".join(f"{verb} {_named(names)}" for verb, names in parts if names)
-
-
-def _named(names: tuple[str, ...]) -> str:
-    return ", ".join(names)
+        changes = {"started": plan.starts, "ended": plan.ends}
+        render.show_result("coordinators/1", name=name, coordinators=plan.wanted, **changes)

@@ -46,7 +46,7 @@ def add(
         return
     with progress_bar(WAIT_ADVICE) as moved:
         node_changes.join(cluster.name, site, force, wait, moved)
-    report(as_json, "node_add", cluster, name, plan, f"{name} has joined {cluster.name}")
+    report(as_json, "node_add/1", plan, f"{name} has joined {cluster.name}", node=name)
 
 
 def drain(
@@ -73,7 +73,7 @@ def drain(
     message = f"{node} is drained; `dynamo-ray node drain {node} --weight 1` gives it data again"
     if weight:
         message = f"{node} has the weight {weight:g}, and holds its share of the data"
-    report(as_json, "node_drain", cluster, node, plan, message)
+    report(as_json, "node_drain/1", plan, message, node=node)
 
 
 def remove(
@@ -95,7 +95,7 @@ def remove(
     with progress_bar(again) as moved:
         cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
     message = f"{node} has left {cluster.name}; its directory is kept"
-    report(as_json, "node_remove", cluster, node, plan, message)
+    report(as_json, "node_remove/1", plan, message, node=node)
 
 
 def replace(
@@ -122,7 +122,7 @@ def replace(
         node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
     for note in notes:
         render.log(note, "yellow")
-    report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
+    report(as_json, "node_replace/1", plan, f"{name} has all that {old} owned", node=name)
 
 
 async def kill(target: Target, change: Change, node: str = NODE, as_json: bool = JSON) -> None:
@@ -147,7 +147,7 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
         return
     os.kill(found.pid, signal.SIGKILL)
     if as_json:
-        render.show_json({"schema": "dynamo_ray.kill/1", "node": node, "pid": found.pid})
+        render.show_result("kill/1", node=node, pid=found.pid)
     else:
         render.log(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")
 
@@ -167,7 +167,7 @@ def snapshot(
     taken = attached(target).snapshot(wait, nodes=[node] if node else None)
     failed = sorted(name for name, one in taken.items() if "problem" in one)
     if as_json:
-        render.show_json({"schema": "dynamo_ray.snapshot/1", "nodes": taken})
+        render.show_result("snapshot/1", nodes=taken)
     else:
         for name, one in sorted(taken.items()):
             if name not in failed:

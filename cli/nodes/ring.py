@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace as changed
 from hashlib import blake2b
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.profiles.files import check_name
@@ -29,7 +30,6 @@ from .changes import (
 )
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.node_plans import Planner
     from dynamo_ray.core.membership.plan import Plan
     from dynamo_ray.core.membership.ring import Member, Ring
 
@@ -50,28 +50,20 @@ async def ring(
     owners = [[names[o] for o in placed.owners(p)] for p in range(placed.partitions)]
     shares = _shares(placed, owners)
     if as_json:
-        render.show_json(
-            {
-                "schema": "dynamo_ray.ring/1",
-                "name": config.name,
-                "epoch": placed.epoch.hex(),
-                "n": placed.copies,
-                "partitions": placed.partitions,
-                "nodes": shares,
-                "owners": owners,
-            }
+        render.show_result(
+            "ring/1",
+            name=config.name,
+            epoch=placed.epoch.hex(),
+            n=placed.copies,
+            partitions=placed.partitions,
+            nodes=shares,
+            owners=owners,
         )
         return
+    cells = itemgetter("name", "zone", "weight", "slots", "share", "first")
     rows = [
-        (
-            one["name"],
-            one["zone"] or "-",
-            f"{one['weight']:g}",
-            str(one["slots"]),
-            f"{one['share']:.1%}",
-            str(one["first"]),
-        )
-        for one in shares
+        (name, zone or "-", f"{weight:g}", slots, f"{share:.1%}", first)
+        for name, zone, weight, slots, share, first in map(cells, shares)
     ]
     heads = ("NODE", "ZONE", "WEIGHT", "COPIES", "SHARE", "FIRST")
     render.show_table(heads, rows, right=(2, 3, 4, 5))
@@ -110,6 +102,7 @@ async def plan(
     as_json: bool = JSON,
 ) -> None:
     """Preview which data a membership change would move, and whether the change is safe."""
+    from dynamo_ray.core.membership import plan as planning
 
     def show(shown: dict[str, Any]) -> None:
         if as_json:
@@ -117,21 +110,15 @@ async def plan(
         else:
             show_plan(shown, render.show)
 
-    await preview_plan(target, _planner_of(add or (), remove or (), replace or ()), show=show)
-
-
-def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str]) -> Planner:
-    from dynamo_ray.core.membership.plan import PlanError, plan
-
     def planner(placed: Ring, states: Mapping[str, str]) -> Plan:
         try:
-            added = [_parse_new_member(text, placed) for text in add]
-            replaced = dict(_replacement(text, placed) for text in replace)
-            return plan(placed, added, remove, replaced)
-        except PlanError as error:
+            added = [_parse_new_member(text, placed) for text in add or ()]
+            replaced = dict(_replacement(text, placed) for text in replace or ())
+            return planning.plan(placed, added, remove or (), replaced)
+        except planning.PlanError as error:
             raise UsageError(str(error)) from error
 
-    return planner
+    await preview_plan(target, planner, show=show)
 
 
 def _parse_new_member(text: str, placed: Ring) -> Member:
@@ -143,8 +130,7 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
     try:
         share = float(weight or 1)
     except ValueError as error:
-        message = f"--add {text}: the weight {weight!r} is not a number"
-        raise UsageError(message) from error
+        raise UsageError(f"--add {text}: the weight {weight!r} is not a number") from error
     try:
         return Member(_placeholder_id(name), check_name(name), check_zone(placed, zone), share)
     except ValueError as error:
@@ -179,7 +165,7 @@ def commit(
         return
     with progress_bar(WAIT_ADVICE) as moved:
         cluster.rebalance(force=force, timeout_s=wait, moved=moved)
-    report(as_json, "ring_commit", cluster, None, plan, f"the ring of {cluster.name} is balanced")
+    report(as_json, "ring_commit/1", plan, f"the ring of {cluster.name} is balanced")
 
 
 async def transfers(
@@ -206,7 +192,7 @@ async def transfers(
         if node.handover.get("left") or node.handover.get("step")
     ]
     if as_json:
-        render.show_json({"schema": "dynamo_ray.transfers/1", "left": left, "giving": giving})
+        render.show_result("transfers/1", left=left, giving=giving)
     else:
         _show_sources(left, giving)
     if left:

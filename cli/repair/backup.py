@@ -7,7 +7,7 @@ import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-import dynamo_ray
+from dynamo_ray import __version__
 
 from .. import render
 from ..attach import internals_of
@@ -59,18 +59,13 @@ async def create(
     from dynamo_ray.admin.backup import backup_in
     from dynamo_ray.admin.backup import create as write_backup
 
-    async with connected(target, members_only=True) as connection:
+    async with connected(target, members_only=True) as (client, credentials):
         with _Bar("backing up", 1) as bar:
             result = await write_backup(
-                connection.client.session,
-                connection.credentials,
-                uri,
-                dynamo_ray.__version__,
-                bar.draw,
-                exact=not no_exact,
+                client.session, credentials, uri, __version__, bar.draw, exact=not no_exact
             )
     if as_json:
-        render.show_json({"schema": "dynamo_ray.backup/1", **_backup_as_json(result)})
+        render.show_result("backup/1", **_backup_as_json(result))
     else:
         render.show(backup_in(uri, result.name))
     missing = result.origin.missing
@@ -93,14 +88,14 @@ def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = J
             | (_backup_as_json(one.backup) if one.backup else {})
             for one in found
         ]
-        render.show_json({"schema": "dynamo_ray.backups/1", "uri": uri, "backups": backups})
+        render.show_result("backups/1", uri=uri, backups=backups)
         return
     heads = ["name", "state", "cluster", "made", "keys", "bytes", "exact keys"]
     rows = [_row(one) for one in found]
     if not any(one.backup and one.backup.exact_keys for one in found):
         heads, rows = heads[:-1], [row[:-1] for row in rows]
     # The name contains the cluster and the time, so a narrow terminal can do without these columns.
-    for line in render.table(heads, rows, frozenset({4, 5, 6}), spare=(2, 3)):
+    for line in render.table(heads, rows, right=(4, 5, 6), spare=(2, 3)):
         render.show(line)
 
 
@@ -117,12 +112,7 @@ def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
     with _Bar("verifying", 1) as bar:
         damaged = check(folder, found, bar.draw)
     if as_json:
-        fields = {
-            "schema": "dynamo_ray.backup.verify/1",
-            **_backup_as_json(found),
-            "damaged": damaged,
-        }
-        render.show_json(fields)
+        render.show_result("backup.verify/1", **_backup_as_json(found), damaged=damaged)
     for path, problem in damaged.items():
         render.log(f"{path}: {problem}", "red")
     if damaged:
@@ -177,9 +167,9 @@ async def restore(
             internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start
         )
     if as_json:
-        fields = {"schema": "dynamo_ray.backup.restore/1", "backup": found.name, "cluster": name}
-        asked = {"dry_run": change.dry_run, "overwrite": overwrite, "prefix": prefix or ""}
-        render.show_json({**fields, **asked, **done.to_dict(), "advice": done.advice(WAY_BACK)})
+        fields = {"backup": found.name, "cluster": name, "dry_run": change.dry_run}
+        fields |= {"overwrite": overwrite, "prefix": prefix or "", **done.to_dict()}
+        render.show_result("backup.restore/1", **(fields | {"advice": done.advice(WAY_BACK)}))
     _report(name, found, done)
     if prefix and not done.selected:
         text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"

@@ -29,7 +29,7 @@ def inspect(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
     summaries = [offline.inspect(place) for place in offline.node_dirs(folder) if place.is_there]
     if as_json:
         nodes = [_summary_as_json(summary) for summary in summaries]
-        render.show_json({"schema": "dynamo_ray.data_inspect/1", "nodes": nodes})
+        render.show_result("data_inspect/1", nodes=nodes)
         return
     for summary in summaries:
         _show_summary(summary)
@@ -194,18 +194,13 @@ def verify(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
         checks.append(offline.verify(place))
     if as_json:
         nodes = [_check_as_json(check) for check in checks]
-        render.show_json({"schema": "dynamo_ray.data_verify/1", "nodes": nodes})
+        render.show_result("data_verify/1", nodes=nodes)
     else:
         for check in checks:
             _show_check(check)
     if not all(check.is_clean for check in checks):
         command = f"dynamo-ray data repair {shlex.quote(str(folder))}"
         render.log(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
-    _exit_if_damaged(checks)
-
-
-def _exit_if_damaged(checks: list[DirectoryCheck]) -> None:
-    if not all(check.is_clean for check in checks):
         raise SystemExit(Exit.DEGRADED)
 
 
@@ -251,13 +246,22 @@ def repair(change: Change, folder: Path = DIR, as_json: bool = JSON) -> None:
     damaged = [v.place for v in map(offline.verify, offline.node_dirs(folder)) if v.wants_repair]
     if not damaged:
         render.log("nothing to repair")
-        return _show_repaired([], {}, as_json)
     plans = {place: offline.plan(place) for place in damaged}
     lines = [line for place, acts in plans.items() for line in _lines(place, acts)]
-    proceed = confirmed(change, "\n".join(lines))
+    proceed = damaged and confirmed(change, "\n".join(lines))
     checks = [offline.repair(place) for place in damaged] if proceed else []
-    _show_repaired(checks, plans, as_json)
-    _exit_if_damaged(checks)
+    if as_json:
+        nodes = [
+            {"directory": str(place.folder), "acts": [act._asdict() for act in acts]}
+            for place, acts in plans.items()
+        ]
+        left = [_check_as_json(check) for check in checks]
+        render.show_result("data_repair/1", nodes=nodes, verified=left)
+    else:
+        for check in checks:
+            _show_check(check)
+    if not all(check.is_clean for check in checks):
+        raise SystemExit(Exit.DEGRADED)
 
 
 def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
@@ -275,18 +279,3 @@ def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
         size = sum(act.size for act in group)
         lines.append(f"  {label}{files}{f'  {render.size(size)}' if size else ''}")
     return lines
-
-
-def _show_repaired(
-    checks: list[DirectoryCheck], plans: dict[NodeDir, list[FileChange]], as_json: bool
-) -> None:
-    if as_json:
-        nodes = [
-            {"directory": str(place.folder), "acts": [act._asdict() for act in acts]}
-            for place, acts in plans.items()
-        ]
-        left = [_check_as_json(check) for check in checks]
-        render.show_json({"schema": "dynamo_ray.data_repair/1", "nodes": nodes, "verified": left})
-        return
-    for check in checks:
-        _show_check(check)

@@ -39,7 +39,7 @@ async def run(target: Target, partition: int | None = PARTITION, as_json: bool =
         with render.Progress("comparing", 1.0) as bar:
             done = await repair(session, credentials, partition, moved)
     if as_json:
-        render.show_json({"schema": "dynamo_ray.repair/1", **done.to_dict()})
+        render.show_result("repair/1", **done.to_dict())
     else:
         _show_repaired(done)
     if not done.is_whole:
@@ -48,16 +48,10 @@ async def run(target: Target, partition: int | None = PARTITION, as_json: bool =
 
 def _show_repaired(done: RepairResult) -> None:
     heads = ("NODE", "COMPARISONS", "IN", "OUT", "BYTES")
-    rows = [
-        (
-            node.name,
-            f"{node.comparisons:,}",
-            f"{node.keys_received:,}",
-            f"{node.keys_sent:,}",
-            render.size(node.bytes),
-        )
-        for node in done.nodes
-    ]
+    rows = []
+    for node in done.nodes:
+        counts = (f"{count:,}" for count in (node.comparisons, node.keys_received, node.keys_sent))
+        rows.append((node.name, *counts, render.size(node.bytes)))
     render.show_table(heads, rows, right=(1, 2, 3, 4))
     for node in done.nodes:
         if node.silent:
@@ -102,7 +96,7 @@ async def accept_loss(
             return
         found = await accept_losses(inside)
     if as_json:
-        render.show_json({"schema": "dynamo_ray.losses/1", **found.to_dict()})
+        render.show_result("losses/1", **found.to_dict())
     elif found.lacking:
         render.warn(f"{' '.join(found.lacking)} still lack votes; run it again")
     else:
@@ -117,7 +111,7 @@ async def status(target: Target, as_json: bool = JSON) -> None:
         status = await connection.status()
     if as_json:
         nodes = [{"name": one.name, "state": one.state, **one.repair} for one in status.nodes]
-        render.show_json({"schema": "dynamo_ray.repair_status/1", "nodes": nodes})
+        render.show_result("repair_status/1", nodes=nodes)
         return
     heads = ("NODE", "STATE", "ROUND", "RUNNING", "ASKED FOR", "COMPARISONS", "RECEIVED", "SENT")
     rows = [_status_row(one) for one in status.nodes]
@@ -134,10 +128,7 @@ def _status_row(node: NodeStatus) -> tuple[str, ...]:
         node.state,
         "-" if round_s is None else f"{round_s:,.0f} s",
         "-" if stats["running"] is None else f"p{stats['running']}",
-        f"{stats['demanded']:,}",
-        f"{stats['comparisons']:,}",
-        f"{stats['keys_received']:,}",
-        f"{stats['keys_sent']:,}",
+        *(f"{stats[name]:,}" for name in ("demanded", "comparisons", "keys_received", "keys_sent")),
         render.size(stats["bytes"]),
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .. import render
 from ..connect import connected
@@ -38,21 +38,15 @@ async def verify(target: Target, partition: int | None = PARTITION, as_json: boo
             found = await compare(session, credentials, partitions, moved)
             votes = await compare_votes(session, credentials, partitions)
     if as_json:
-        exact = votes.to_dict()
-        exact["examples"] = [render.named("key", key) for key in votes.examples]
-        render.show_json({**_verified_as_json(found), "exact": exact})
+        shown, exact = found.to_dict(), votes.to_dict() | {"examples": votes.examples}
+        for one in (*shown["differences"], exact):
+            one["examples"] = [render.named("key", key) for key in one["examples"]]
+        render.show_result("verify/1", **shown, exact=exact)
     else:
         _show_verified(found)
         _show_votes(votes)
     if not (found.are_equal and votes.is_whole):
         raise SystemExit(Exit.DEGRADED)
-
-
-def _verified_as_json(found: VerifyResult) -> dict[str, Any]:
-    shown = found.to_dict()
-    for difference in shown["differences"]:
-        difference["examples"] = [render.named("key", key) for key in difference["examples"]]
-    return {"schema": "dynamo_ray.verify/1", **shown}
 
 
 def _show_verified(found: VerifyResult) -> None:
