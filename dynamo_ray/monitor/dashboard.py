@@ -209,12 +209,8 @@ def dashboard() -> dict[str, Any]:
         top += 1
         for at, panel in enumerate(described):
             width = WIDTH // per_line
-            place = {
-                "h": height,
-                "w": width,
-                "x": at % per_line * width,
-                "y": top + at // per_line * height,
-            }
+            line, column = divmod(at, per_line)
+            place = {"h": height, "w": width, "x": column * width, "y": top + line * height}
             panels.append({**_panel_json(panel), "gridPos": place})
         top += -(-len(described) // per_line) * height
     return {

@@ -121,8 +121,7 @@ def events_in(history: History) -> list[Event]:
 
 def states_in(history: History) -> dict[str, str]:
     """Return each member's current state, such as "up" or "down", by member name."""
-    names = history.latest.states if history.latest is not None else ()
-    return {name: _debounced(history, history.runs[name])[-1].state for name in names}
+    return {name: _debounced(history, history.runs[name])[-1].state for name in history.now.states}
 
 
 def runs_in(history: History) -> dict[str, list[StatePeriod]]:
@@ -131,9 +130,8 @@ def runs_in(history: History) -> dict[str, list[StatePeriod]]:
 
 
 def _debounced(history: History, runs: Iterable[StatePeriod]) -> list[StatePeriod]:
-    now = history.latest.at if history.latest is not None else 0.0
     found: list[StatePeriod] = []
-    for run, after in pairwise([*runs, StatePeriod(now, "")]):
+    for run, after in pairwise([*runs, StatePeriod(history.now.at, "")]):
         is_short = run.state in LATE and after.at - run.at < LATE_S
         if is_short and run.state == "silent" and after.state == "down":
             # A killed process seems hung until the kernel frees its memory and closes its sockets.

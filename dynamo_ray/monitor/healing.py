@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -43,11 +44,9 @@ class Estimate(NamedTuple):
 
 
 def healing(history: History) -> list[Heal]:
-    if history.latest is None:
-        return []
     return [
         *_outages(history),
-        *_shortages(history.latest.status.nodes),
+        *_shortages(history.now.status.nodes),
         *_hints(history),
         *_copying(history, "what it may lack", DOUBTED, lambda node: node.doubted),
         *_copying(history, "votes on exact keys", WITHOUT_VOTES, _without_votes),
@@ -57,9 +56,7 @@ def healing(history: History) -> list[Heal]:
 
 def compared(history: History) -> str:
     """Return a phrase for display that says when anti-entropy last compared all copies."""
-    if history.latest is None:
-        return ""
-    ages = [node.repair.get("round_s") for node in history.latest.status.nodes if node.owned]
+    ages = [node.repair.get("round_s") for node in history.now.status.nodes if node.owned]
     known = [age for age in ages if age is not None]
     if not ages:
         return ""
@@ -92,10 +89,9 @@ def estimate_of(times: Sequence[float], work_left: Numbers) -> Estimate:
 
 def hints_by_owner(history: History) -> dict[str, int]:
     """Return {node name: number of hinted writes that other nodes hold for that node}."""
-    kept: dict[str, int] = {}
+    kept: Counter[str] = Counter()
     for node in history.now.status.nodes:
-        for owner, count in node.hints.items():
-            kept[owner] = kept.get(owner, 0) + count
+        kept.update(node.hints)
     states, since = states_in(history), history.now.at - LATE_S
     return {
         owner: count
@@ -155,13 +151,8 @@ def _copying(
     for node in history.now.status.nodes:
         if partitions := count(node):
             pace = _estimate(history, family, member=node.name)
-            yield Heal(
-                f"{node.name} copies {what}",
-                f"{pluralize(partitions, 'partition')} left",
-                pace.text,
-                "from their other owners",
-                pace.share,
-            )
+            title, much = f"{node.name} copies {what}", f"{pluralize(partitions, 'partition')} left"
+            yield Heal(title, much, pace.text, "from their other owners", pace.share)
 
 
 def _without_votes(node: NodeStatus) -> int:

@@ -12,7 +12,7 @@ from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
 from dynamo_ray.monitor.healing import hints_by_owner
-from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.history import History, mean
 from dynamo_ray.monitor.samples import Sample
 
 RECENT_S = 10.0
@@ -45,10 +45,7 @@ class ClusterHealth(NamedTuple):
 
 def copies_up(history: History) -> dict[int, int]:
     """Return {n: number of partitions that currently have n replicas up}."""
-    sample = history.latest
-    if sample is None:
-        return {}
-    states = states_in(history)
+    sample, states = history.now, states_in(history)
     late = {name for name, state in sample.states.items() if "up" == states[name] != state}
     if not late:
         return history.copies_up[-1][1]
@@ -67,10 +64,7 @@ def outcomes(history: History, since: float) -> Outcomes:
 
 
 def health_of(history: History) -> ClusterHealth:
-    sample = history.latest
-    if sample is None:
-        return ClusterHealth("away", "The members have not been asked yet.")
-    states = states_in(history)
+    sample, states = history.now, states_in(history)
     if all(state in AWAY for state in states.values()):
         return ClusterHealth(
             "away", "No member answers: the cluster was stopped, or cannot be reached from here."
@@ -172,11 +166,6 @@ def _repair_phrase(history: History, status: Status) -> str:
     return ""
 
 
-def starved_share(history: History, member: str, since: float) -> float | None:
-    known = [one for one in history.rate(STARVED, since, member=member) if one is not None]
-    return sum(known) / len(known) if known else None
-
-
 def _details(history: History, sample: Sample) -> Iterator[str]:
     status = sample.status
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
@@ -197,7 +186,7 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     if minute.ended and not _no_coordinator_up(history, states_in(history)):
         failed = f"{minute.failed:,}" if minute.failed else "none"
         yield f"{pluralize(minute.ended, 'request')} in the last minute, {failed} failed."
-    each = (starved_share(history, name, sample.at - MINUTE_S) for name in sample.states)
+    each = (mean(history.rate(STARVED, sample.at - MINUTE_S, name)) for name in sample.states)
     shares = [share for share in each if share is not None]
     if shares and median(shares) > STARVED_SHARE:
         share = f"{100 * min(1.0, median(shares)):.0f} %"

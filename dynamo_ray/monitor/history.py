@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator, Mapping
-from math import inf
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus
@@ -118,18 +117,12 @@ class History:
         return sum(filter(None, self._numbers(family, since, member, labels)))
 
     def durations(
-        self,
-        family: str,
-        since: float = 0.0,
-        until: float = inf,
-        member: str = CLUSTER,
-        **labels: str,
+        self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> Histogram:
         found, fits = Histogram(), _positions(family, labels)
         for part, first in self._from(since):
-            last = bisect_left(part.times, until)
             for place, column in part.columns((family, member), fits):
-                _count(found, place, sum(column[first:last]))
+                _count(found, place, sum(column[first:]))
         return found
 
     def quantiles(
@@ -218,6 +211,11 @@ class History:
                 del self.runs[name]
         while len(self.copies_up) > 1 and self.copies_up[1][0] <= horizon:
             self.copies_up.popleft()
+
+
+def mean(numbers: Iterable[float | None]) -> float | None:
+    known = [number for number in numbers if number is not None]
+    return sum(known) / len(known) if known else None
 
 
 def _flat(family: str, rows: Rows) -> dict[ColumnKey, float]:

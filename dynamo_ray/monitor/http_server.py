@@ -58,7 +58,7 @@ def text_reply(status: int, text: str, **headers: str) -> HttpReply:
 
 
 class _HttpError(Exception):
-    def __init__(self, status: int, text: str) -> None:
+    def __init__(self, text: str, status: int = HTTPStatus.BAD_REQUEST) -> None:
         super().__init__(text)
         self.answer = text_reply(status, text)
 
@@ -122,7 +122,7 @@ class Server:
                     head = first + await reader.readuntil(b"\r\n\r\n")
             except asyncio.LimitOverrunError as error:
                 text = f"the request headers exceed the limit of {HEAD_BYTES:,} bytes"
-                raise _HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text) from error
+                raise _HttpError(text, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE) from error
             request, keep_alive = _read(head)
             answer = self._answer(request)
         except _HttpError as error:
@@ -143,26 +143,22 @@ def _read(head: bytes) -> tuple[Request, bool]:
     method, _, rest = first.partition(" ")
     target, _, version = rest.partition(" ")
     if not (method.isalpha() and target) or version not in ("HTTP/1.1", "HTTP/1.0"):
-        raise _HttpError(
-            HTTPStatus.BAD_REQUEST, "malformed request line; expected METHOD PATH HTTP/1.1"
-        )
+        raise _HttpError("malformed request line; expected METHOD PATH HTTP/1.1")
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")
         if not colon or not name or name != name.strip():
-            raise _HttpError(
-                HTTPStatus.BAD_REQUEST, "malformed header line; expected 'Name: value'"
-            )
+            raise _HttpError("malformed header line; expected 'Name: value'")
         if name.lower() in headers and name.lower() in ("host", "authorization"):
-            raise _HttpError(HTTPStatus.BAD_REQUEST, f"duplicate {name} header; send only one")
+            raise _HttpError(f"duplicate {name} header; send only one")
         headers[name.lower()] = value.strip()
     if version == "HTTP/1.1" and "host" not in headers:
-        raise _HttpError(HTTPStatus.BAD_REQUEST, "the request has no Host header; add one")
+        raise _HttpError("the request has no Host header; add one")
     try:
         parts = urlsplit(target)
     except ValueError as error:
         message = "the request target is not a valid URL; send a path such as /metrics"
-        raise _HttpError(HTTPStatus.BAD_REQUEST, message) from error
+        raise _HttpError(message) from error
     query = dict(parse_qsl(parts.query))
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     wants_more = headers.get("connection", "").lower() != "close" and version == "HTTP/1.1"
@@ -176,8 +172,7 @@ async def _write(
     headers = {"Date": formatdate(usegmt=True), "Content-Type": answer.kind, **HEADERS}
     body = answer.body
     if len(body) > MIN_GZIP_BYTES and _accepts_gzip(request.headers.get("accept-encoding", "")):
-        packer = zlib.compressobj(1, wbits=16 + zlib.MAX_WBITS)
-        body = packer.compress(body) + packer.flush()
+        body = zlib.compress(body, 1, wbits=16 + zlib.MAX_WBITS)
         headers["Content-Encoding"] = "gzip"
     headers |= {"Content-Length": str(len(body)), **answer.headers}
     headers["Connection"] = "keep-alive" if keep_alive else "close"

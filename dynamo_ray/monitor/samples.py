@@ -39,10 +39,8 @@ class Sample:
 
     @cached_property
     def roles(self) -> dict[str, str]:
-        nodes = dict.fromkeys((node.name for node in self.status.nodes), "node")
-        return nodes | dict.fromkeys(
-            (one["name"] for one in self.status.coordinators), "coordinator"
-        )
+        nodes = {node.name: "node" for node in self.status.nodes}
+        return nodes | {one["name"]: "coordinator" for one in self.status.coordinators}
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
@@ -77,11 +75,11 @@ UP = frozenset({"up", "full", "read-only"})
 _Getters = dict[Family, Callable[[Any], Any]]
 
 
-def _plain(name: str, about: str, *path: str) -> _Getters:
+def _plain(name: str, about: str, path: str) -> _Getters:
     kind = COUNTER if name.endswith("_total") else GAUGE
 
     def of(status: Any) -> Any:
-        for part in path:
+        for part in path.split("."):
             status = (status or {}).get(part)
         return status
 
@@ -105,20 +103,16 @@ _OF_NODES: _Getters = {
     **_plain(
         "dynamo_moves_left",
         "Copies of partitions still to be moved to other nodes",
-        "handover",
-        "left",
+        "handover.left",
     ),
-    **_plain(
-        "dynamo_moves_total", "Copies of partitions moved to other nodes", "handover", "given"
-    ),
-    **_plain("dynamo_moved_bytes_total", "Bytes sent to move partitions", "handover", "bytes"),
+    **_plain("dynamo_moves_total", "Copies of partitions moved to other nodes", "handover.given"),
+    **_plain("dynamo_moved_bytes_total", "Bytes sent to move partitions", "handover.bytes"),
     **_plain(
         "dynamo_repair_age_seconds",
         "Longest time since one of the node's partitions was compared with another owner",
-        "repair",
-        "round_s",
+        "repair.round_s",
     ),
-    **_plain("dynamo_repair_comparisons_total", "Partitions compared", "repair", "comparisons"),
+    **_plain("dynamo_repair_comparisons_total", "Partitions compared", "repair.comparisons"),
     Family(
         "dynamo_repair_keys_total",
         COUNTER,
@@ -134,26 +128,24 @@ _OF_NODES: _Getters = {
         "Longest event loop stall since the node started",
     ): lambda node: node["longest_hold_ms"] / 1000,
     **_plain(
-        "dynamo_memory_used_bytes", "Memory that counts towards the node's limit", "memory", "used"
+        "dynamo_memory_used_bytes", "Memory that counts towards the node's limit", "memory.used"
     ),
     Family(
         "dynamo_memory_bound_bytes", GAUGE, "Memory limit, above which the node refuses new data"
     ): lambda node: node["memory"].get("bound") or None,
-    **_plain("dynamo_disk_free_bytes", "Free space on the data disk", "disk", "free"),
-    **_plain("dynamo_disk_total_bytes", "Size of the data disk", "disk", "total"),
+    **_plain("dynamo_disk_free_bytes", "Free space on the data disk", "disk.free"),
+    **_plain("dynamo_disk_total_bytes", "Size of the data disk", "disk.total"),
     **_plain(
         "dynamo_disk_reserve_bytes",
         "Free disk space below which the node refuses new data",
-        "disk",
-        "reserve",
+        "disk.reserve",
     ),
-    **_plain("dynamo_exact_keys", "Exact keys stored, including tombstones", "exact", "keys"),
-    **_plain("dynamo_live_exact_keys", "Exact keys that have a value", "exact", "live_keys"),
+    **_plain("dynamo_exact_keys", "Exact keys stored, including tombstones", "exact.keys"),
+    **_plain("dynamo_live_exact_keys", "Exact keys that have a value", "exact.live_keys"),
     **_plain(
         "dynamo_exact_partitions_without_votes",
         "Partitions for which the node cannot vote on exact keys yet",
-        "exact",
-        "without_votes",
+        "exact.without_votes",
     ),
 }
 _OF_COORDINATORS: _Getters = {
@@ -164,14 +156,11 @@ _OF_COORDINATORS: _Getters = {
         "late_replies",
     ),
 }
-_OF_MEMBERS: _Getters = {
-    **_plain(
-        "dynamo_certificate_expiry_timestamp_seconds",
-        "Expiry of the member's certificate, in seconds since 1970",
-        "tls",
-        "expires",
-    ),
-}
+_OF_MEMBERS = _plain(
+    "dynamo_certificate_expiry_timestamp_seconds",
+    "Expiry of the member's certificate, in seconds since 1970",
+    "tls.expires",
+)
 _OF_CLUSTER: _Getters = {
     Family(
         "dynamo_partitions", GAUGE, "Partitions by how many of their owners are up", ("copies_up",)

@@ -20,12 +20,12 @@ from dynamo_ray.monitor.health import (
     OPERATIONS,
     RECENT_S,
     SERVING,
+    STARVED,
     ClusterHealth,
     health_of,
     outcomes,
-    starved_share,
 )
-from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.history import History, mean
 
 SCHEMA = "dynamo_ray.story/1"
 READS = ("get", "keys", "exact_get")
@@ -199,14 +199,14 @@ def _recent_load(history: History, at: float) -> RecentLoad:
     reads, writes = _reads_and_writes(history, since)
     took = history.durations(REQUESTS, since)
     minute = outcomes(history, at - MINUTE_S)
-    return RecentLoad(_mean(reads), _mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
+    return RecentLoad(mean(reads), mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
 
 
 def _redis_load(history: History) -> RedisLoad | None:
     redis = history.now.status.redis
     if redis.port is None:
         return None
-    rate = _mean(history.rate(REDIS_COMMANDS, history.now.at - RECENT_S))
+    rate = mean(history.rate(REDIS_COMMANDS, history.now.at - RECENT_S))
     return RedisLoad(redis.port, redis.urls, redis.connections, rate)
 
 
@@ -236,7 +236,7 @@ def _measured(history: History, member: str, role: str, since: float) -> dict[st
             history.rate(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING
         )
     return {
-        "rate": _mean(rates),
+        "rate": mean(rates),
         "p99_s": took.quantile(0.99) if took.count >= MIN_SAMPLES else None,
         "fsync_s": history.durations(FSYNCS, since, member=member).quantile(0.99),
         "busy": _busy(history, member, since),
@@ -285,10 +285,10 @@ def _outlier_inputs(history: History, row: MemberRow) -> dict[str, float]:
 
 def _busy(history: History, member: str, since: float) -> float | None:
     """Return the fraction of time that a member's event loop was working, not idle or preempted."""
-    busy = _mean(history.rate(BUSY, since, member=member))
+    busy = mean(history.rate(BUSY, since, member=member))
     if busy is None:
         return None
-    return min(1.0, max(0.0, busy - (starved_share(history, member, since) or 0.0)))
+    return min(1.0, max(0.0, busy - (mean(history.rate(STARVED, since, member)) or 0.0)))
 
 
 def _latencies(history: History, member: str, role: str, since: float) -> Histogram:
@@ -297,11 +297,6 @@ def _latencies(history: History, member: str, role: str, since: float) -> Histog
     # Exclude background requests such as repair, which may legitimately take long.
     each = (history.durations(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING)
     return sum(each, Histogram())
-
-
-def _mean(numbers: Sequence[float | None]) -> float | None:
-    known = [number for number in numbers if number is not None]
-    return sum(known) / len(known) if known else None
 
 
 def _sum(columns: Iterable[Sequence[float | None]]) -> list[float | None]:

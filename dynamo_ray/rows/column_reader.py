@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, tzinfo
 from functools import partial
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -182,12 +182,8 @@ class ColumnReader:
 
     def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
         """Return times as integers in the column's unit, and fastparquet's NaT (-2**63) as None."""
-        counts = _integers(array, coarse)
-        return (
-            [None if n == -(2**63) else n for n in counts]
-            if self._writer.is_fastparquet
-            else counts
-        )
+        missing = -(2**63) if self._writer.is_fastparquet else None
+        return [None if n == missing else n for n in _integers(array, coarse)]
 
     def _unshifted(self, ns: int) -> int:
         """Correct an INT96 timestamp before 1970 that pyarrow has read 2**64 ns too late."""
@@ -290,9 +286,7 @@ def read_lists(read: Reader, array: pa.Array, coarse: pa.Array) -> list[Any]:
         pairs = (pa.ListArray.from_arrays(one.offsets, one.values) for one in (array, coarse))
         return masked(array, iter(read_lists(read, *pairs)))
     values = read(array.flatten(), coarse.flatten())
-    ends = [0]
-    for length in pc.list_value_length(array).to_pylist():
-        ends.append(ends[-1] + (length or 0))
+    ends = accumulate((n or 0 for n in pc.list_value_length(array).to_pylist()), initial=0)
     return masked(array, (values[start:end] for start, end in pairwise(ends)))
 
 

@@ -109,7 +109,6 @@ def test_quantiles_and_durations_are_computed_from_histograms() -> None:
     whole = history.durations(TOOK)
     assert whole.count == 3 and whole.total_s == pytest.approx(0.202)
     assert history.durations(TOOK, since=13.0, member="c1").count == 1
-    assert history.durations(TOOK, until=13.0).count == 2
 
 
 def test_state_changes_are_recorded_with_time() -> None:
