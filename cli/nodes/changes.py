@@ -60,7 +60,7 @@ def progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
 
 def report(as_json: bool, schema: str, plan: dict[str, Any], message: str, **fields: str) -> None:
     if as_json:
-        render.show_result(schema, name=plan["name"], **fields, moves=plan["moves"])
+        render.show_result(schema, **fields, moves=plan["moves"])
     else:
         render.log(message)
 

@@ -46,7 +46,8 @@ def add(
         return
     with progress_bar(WAIT_ADVICE) as moved:
         node_changes.join(cluster.name, site, force, wait, moved)
-    report(as_json, "node_add/1", plan, f"{name} has joined {cluster.name}", node=name)
+    message = f"{name} has joined {cluster.name}"
+    report(as_json, "node_add/1", plan, message, name=cluster.name, node=name)
 
 
 def drain(
@@ -73,7 +74,7 @@ def drain(
     message = f"{node} is drained; `dynamo-ray node drain {node} --weight 1` gives it data again"
     if weight:
         message = f"{node} has the weight {weight:g}, and holds its share of the data"
-    report(as_json, "node_drain/1", plan, message, node=node)
+    report(as_json, "node_drain/1", plan, message, name=cluster.name, node=node)
 
 
 def remove(
@@ -95,7 +96,7 @@ def remove(
     with progress_bar(again) as moved:
         cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
     message = f"{node} has left {cluster.name}; its directory is kept"
-    report(as_json, "node_remove/1", plan, message, node=node)
+    report(as_json, "node_remove/1", plan, message, name=cluster.name, node=node)
 
 
 def replace(
@@ -122,7 +123,8 @@ def replace(
         node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
     for note in notes:
         render.log(note, "yellow")
-    report(as_json, "node_replace/1", plan, f"{name} has all that {old} owned", node=name)
+    message = f"{name} has all that {old} owned"
+    report(as_json, "node_replace/1", plan, message, name=cluster.name, node=name)
 
 
 async def kill(target: Target, change: Change, node: str = NODE, as_json: bool = JSON) -> None:

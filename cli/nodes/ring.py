@@ -165,7 +165,8 @@ def commit(
         return
     with progress_bar(WAIT_ADVICE) as moved:
         cluster.rebalance(force=force, timeout_s=wait, moved=moved)
-    report(as_json, "ring_commit/1", plan, f"the ring of {cluster.name} is balanced")
+    message = f"the ring of {cluster.name} is balanced"
+    report(as_json, "ring_commit/1", plan, message, name=cluster.name)
 
 
 async def transfers(
