@@ -479,7 +479,7 @@ class World:
         self.count: Counter[str] = Counter()
         self.apart: frozenset[Any] = frozenset()
         self.answers = set[int]()
-        self.acceptor_ids: dict[Any, list[float]] = {}  # last arrival time per connection
+        self.arrivals: dict[Any, list[float]] = {}  # last arrival time per connection
         self.loss = rng.choice([0, 0, 0.03, 0.1])
         self.slow = rng.choice([0, 0.02, 0.1])
         self.disk_ms = rng.choice([0.3, 0.3, 3, 30])
@@ -560,15 +560,15 @@ class World:
     def carry(self, source: Any, target: Any, what: Any, *args: Any) -> None:
         """Send one message with a random delay. If it is lost, the connection is reset."""
         rng = self.rng
-        acceptor_id = self.acceptor_ids.setdefault((source, target), [0.0])
+        last = self.arrivals.setdefault((source, target), [0.0])
         if (source in self.apart) != (target in self.apart) or rng.random() < self.loss:
-            self.acceptor_ids[source, target] = [0.0]
+            self.arrivals[source, target] = [0.0]
             return
         delay = rng.uniform(0.2, 2)
         if rng.random() < self.slow:
             delay *= rng.choice([20, 300])
-        acceptor_id[0] = max(acceptor_id[0] + 0.001, self.now + delay)
-        self.schedule(acceptor_id[0] - self.now, target, None, what, args)
+        last[0] = max(last[0] + 0.001, self.now + delay)
+        self.schedule(last[0] - self.now, target, None, what, args)
 
     def ask(
         self,
