@@ -48,7 +48,7 @@ class RowGroup(KeyGroup):
     read: QuorumRead | None
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class OwnerRequest:
     """A coordinator's attempt to have one owner propose operations on linearizable keys."""
 

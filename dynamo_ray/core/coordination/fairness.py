@@ -20,7 +20,7 @@ BACKLOG_FACTOR = 16  # the keys in a full backlog, as a multiple of `limits.in_f
 SHARED_FOR_S = 60.0
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
@@ -37,7 +37,7 @@ class QueuedRequest:
     waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class ClientQueue:
     """A client's waiting requests, and its remaining credit in the deficit round robin."""
 

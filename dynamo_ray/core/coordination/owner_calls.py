@@ -56,7 +56,7 @@ class ToClient:
 CoordinatorEffect = ToNode | ToClient | ExchangeViews
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class KeyGroup:
     """Keys of a client's request that are processed together, because they have the same owners."""
 

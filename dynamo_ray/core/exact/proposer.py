@@ -56,7 +56,7 @@ class PaxosPhase(Enum):
     PAUSED = 4
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class PaxosRound:
     place: KeyRef
     waiting: list[PendingOperation]

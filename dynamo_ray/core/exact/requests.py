@@ -48,7 +48,7 @@ class PendingRequest:
         return [Reply(self.to, ExactDone(*columns, self._clock, tuple(sorted(self._failures))))]
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class PendingOperation:
     """A client's operation on an exact key that the proposer has not finished yet."""
 

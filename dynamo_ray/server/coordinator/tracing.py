@@ -56,7 +56,7 @@ def ask_traced(
     start(message, expires, to, client, steps)
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class _DelayedReply:
     _server: Member
     _steps: TraceRecorder
