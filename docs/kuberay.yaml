@@ -40,7 +40,7 @@ kind: PersistentVolumeClaim
 metadata: {name: dynamo-ray-m3}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
 ---
-# What `start` writes where it runs, on the head: the charter with the cluster's secret (CLUSTER.json)
+# What `start` writes where it runs, on the head: the cluster config with its secret (CLUSTER.json)
 # and the profile. No keys and values.
 apiVersion: v1
 kind: PersistentVolumeClaim
