@@ -142,10 +142,3 @@ def keep_all(siblings: Sequence[Sibling[V]]) -> V:
     if len(conflict.siblings) == 1:
         return siblings[0].value
     raise conflict
-
-
-BY_NAME: dict[str, Resolver] = {
-    "last_write_wins": last_write_wins,
-    "union_of_sets": union_of_sets,
-    "keep_all": keep_all,
-}

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 import dynamo_ray
 from dynamo_ray.client.results import Found
-from dynamo_ray.resolvers import BY_NAME, Sibling, keep_all, last_write_wins, union_of_sets
+from dynamo_ray.resolvers import Sibling, keep_all, last_write_wins, union_of_sets
 from tests.core.histories import dot, state, version
 
 siblings = st.lists(st.builds(Sibling, st.binary(max_size=3), st.integers(0, 3)), min_size=1)
@@ -65,8 +65,9 @@ def test_keep_all_raises_conflict_for_different_values() -> None:
     assert caught.value.siblings == (b"a", b"b")
 
 
-def test_resolver_names_match_public_functions() -> None:
-    assert all(BY_NAME[name] is getattr(dynamo_ray, name) for name in BY_NAME)
+def test_built_in_resolvers_are_exported_by_the_package() -> None:
+    for resolver in (keep_all, last_write_wins, union_of_sets):
+        assert getattr(dynamo_ray, resolver.__name__) is resolver
 
 
 def test_resolver_is_not_called_if_nothing_was_found() -> None:

@@ -15,6 +15,7 @@ from dynamo_ray.client.exact.api import UPDATE_TRIES, AsyncExactKeys
 from dynamo_ray.client.exact.writer import FORGOTTEN_TRIES, UNKNOWN_TRIES
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN, may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate
@@ -23,6 +24,7 @@ from dynamo_ray.errors import (
     BadRequestError,
     BatchError,
     ConditionFailedError,
+    DynamoError,
     OperationTimeoutError,
     UnavailableError,
 )
@@ -250,5 +252,18 @@ def test_write_whose_result_was_too_long_to_send_may_have_been_applied() -> None
         with pytest.raises(OperationTimeoutError) as raised:
             await exact.add("n")
         assert raised.value.maybe_applied and len(owned.ids) == 1
+
+    run_scenario(owned, scenario)
+
+
+@pytest.mark.parametrize("code", [code for code in Code if not may_retry(code, True) and code])
+def test_write_is_not_repeated_if_the_shared_retry_rule_forbids_it(code: Code) -> None:
+    owned = RegisterSession(failing(code, 1))
+
+    async def scenario(exact: AsyncExactKeys) -> None:
+        with pytest.raises(DynamoError) as raised:
+            await exact.add("n")
+        assert getattr(raised.value, "maybe_applied", False) is (code in OUTCOME_UNKNOWN)
+        assert len(owned.ids) == 1
 
     run_scenario(owned, scenario)
