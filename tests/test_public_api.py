@@ -124,6 +124,7 @@ def test_moved_modules_are_importable_by_old_names() -> None:
     assert pickle.loads(b"cdynamo_ray.found\nFound\n.") is dynamo_ray.Found
     assert pickle.loads(b"cdynamo_ray.client.blocking\nClient\n.") is Client
     assert pickle.loads(b"cdynamo_ray.core.charter\nCharter\n.") is ClusterConfig
+    assert pickle.loads(b"cdynamo_ray.core.ring\nMember\n.").__name__ == "Member"
 
 
 def test_every_released_module_path_imports_and_no_file_is_loaded_twice() -> None:

@@ -210,7 +210,7 @@ async def test_concurrent_removals_by_twenty_clients_preserve_the_sets_ttl(
 
 @pytest.mark.extended
 @on_cluster()
-async def test_change_waiting_for_a_ttl_renewal_does_not_undo_a_concurrent_clear(
+async def test_change_waiting_for_a_ttl_renewal_survives_a_concurrent_clear_without_undoing_it(
     cluster, client, monkeypatch
 ):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()

@@ -50,7 +50,7 @@ def test_large_values_add_one_batch_request_to_a_graph_step(in_virtual_time):
     assert counts == {"get": 1, "put": STEPS + 3, "put_many": STEPS}
 
 
-def test_graph_step_with_a_delta_channel_costs_two_write_requests(in_virtual_time):
+def test_graph_step_with_a_delta_channel_costs_at_most_two_write_requests(in_virtual_time):
     assert count_requests(in_virtual_time, "sync", delta_log())["put"] <= 2 * STEPS + 3
 
 

@@ -126,7 +126,7 @@ def is_whole(piece: Frame | Gap) -> bool:
     return isinstance(piece, Frame) and piece.payload is not None
 
 
-def test_test_fixture_has_old_log_segments_from_which_overwritten_states_are_recovered() -> None:
+def test_sample_directory_has_old_log_segments_that_yield_overwritten_states() -> None:
     assert len(SEGMENTS) == 4
     assert examine(DISK, opening()).damages == []
     found, replaced = recover_copy(DISK)

@@ -163,7 +163,7 @@ def with_token(path: str | Path) -> dict[str, str]:
 
 @SLOWLY
 @pytest.mark.ray
-def test_program_with_token_joins_ray_by_ipv4_or_ipv6_loopback_address(
+def test_program_with_token_joins_ray_by_its_reported_address_or_ipv4_loopback(
     launched: dict[str, Any],
 ) -> None:
     port = launched["address"].rpartition(":")[2]

@@ -216,7 +216,9 @@ def test_update_with_unknown_outcome_is_retried_with_same_id(was_done: bool) -> 
 
 
 @pytest.mark.parametrize("then", [Code.UNKNOWN, Code.UNAVAILABLE, Code.EXPIRED])
-def test_update_whose_retries_all_time_out_is_reported_as_maybe_applied(then: Code) -> None:
+def test_update_that_stays_unknown_after_all_retries_is_reported_as_maybe_applied(
+    then: Code,
+) -> None:
     """A retry that fails without effect does not show whether the first attempt was applied."""
     first, later = failing(Code.UNKNOWN, 1), failing(then, 100)
     owned = RegisterSession(lambda message: first(message) or later(message))

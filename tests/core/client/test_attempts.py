@@ -147,7 +147,9 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_put_that_succeeds_after_failover_is_resent_so_that_its_id_is_recorded(end: str) -> None:
+def test_put_whose_first_attempt_succeeds_after_a_retry_is_resent_to_record_its_id(
+    end: str,
+) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
     attempts, marked = Attempts(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
     attempts.start()

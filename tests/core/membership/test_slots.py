@@ -208,7 +208,7 @@ def test_transfer_to_an_absent_node_or_present_owner_is_not_begun() -> None:
     )
 
 
-def test_transfer_request_for_a_missing_replica_is_ignored() -> None:
+def test_transfer_request_for_a_nonexistent_replica_is_ignored() -> None:
     assert (
         knowing(
             merge_views(joined(), View(transfer_requests={SLOTS: TransferRequest(0, b"1", E)}))

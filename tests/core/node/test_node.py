@@ -447,7 +447,7 @@ def test_a_page_is_bounded_in_bytes_and_says_that_more_follows() -> None:
     assert (list(page.keys), page.size) == ([b"a"], 1)
 
 
-def test_page_is_complete_only_if_its_partition_has_lost_no_data() -> None:
+def test_page_is_not_complete_if_its_partition_may_have_lost_data() -> None:
     at = node("memory")
     assert answers(copy_of(at))[0].complete
     (foreign,) = answers(ask(at, Copy(FOREIGN, b""), 0))

@@ -148,7 +148,7 @@ def test_target_keeps_a_committed_transfer_across_a_restart() -> None:
     assert at.nodes[C].target.must_keep(0)
 
 
-def test_target_drops_received_data_once_the_replica_is_assigned_to_another_node() -> None:
+def test_target_drops_received_data_once_the_transfer_is_cancelled() -> None:
     """The promise ends no matter which node owns the slot in that generation."""
     at = World(SHARED, {C: [keys(3)]})
     at.ask(C, commit(FIRST, offered(at, C)))

@@ -363,7 +363,7 @@ def test_checker_reports_a_read_that_misses_a_write_which_only_one_replica_lost(
     assert "reads_see_writes" not in complaints(changed)
 
 
-def test_checker_lets_a_read_without_a_strict_quorum_miss_writes(sound: History) -> None:
+def test_checker_lets_a_read_flagged_as_degraded_miss_writes(sound: History) -> None:
     changed = copy.deepcopy(sound)
     a_strict_read_finds_nothing(changed)
     for read in changed.reads:
