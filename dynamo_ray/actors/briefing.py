@@ -1,7 +1,7 @@
 """A node's or coordinator's short status for polling, which does not grow with the cluster.
 
-It has only the parts of the member's view that differ from the caller's. The functions are pickled
-by value, so that they also run in members of older releases.
+The status omits the parts of the membership view that the caller already has. The functions are
+pickled by value, so that they also run in members of older releases.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
 
 
 def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:
-    """Pass a membership view to `actor`, unless its clock is past `deadline` (Unix seconds)."""
+    """Merge a membership view into `actor`'s view, unless `deadline` (Unix seconds) has passed."""
     if time.time() < deadline:
         actor.learn(view_rows)
 

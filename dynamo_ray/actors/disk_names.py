@@ -33,7 +33,7 @@ def name_in(folder: Path) -> str:
 
 
 def inspect(folder: Path, give_name: str = "") -> Disk:
-    """Describe the disk that holds `folder`. A disk without a name file gets `give_name`."""
+    """Return the name and usability of `folder`'s disk, first naming it `give_name` if unnamed."""
     try:
         if give_name and not name_in(folder):
             write_private(folder / NAME_FILE, f"{give_name}\n", overwrite=False)
@@ -62,7 +62,7 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """Delete the disk's name file unless `folder` holds node data; then `folder`, if empty."""
+    """Delete the disk's name file, and `folder` if then empty, unless node data remains."""
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):

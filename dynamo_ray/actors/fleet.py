@@ -97,7 +97,7 @@ class ClusterInfo:
 
 
 def known_machines(info: ClusterInfo) -> list[Machine]:
-    """Return the responsive machines that are labelled for the cluster or hold one of its disks."""
+    """Return the responsive storage machines, found by Ray label or (with `spread`) disk name."""
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 
@@ -107,7 +107,7 @@ def default_homes(info: ClusterInfo) -> dict[str, str]:
 
 
 def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
-    """Return {coordinator: machine}, one per storage node; {} if the user fixed their number."""
+    """Return {coordinator name: machine of its storage node}, or {} if the pool size is fixed."""
     return default_homes(info) if pool_setting.is_automatic(info.config.cluster_id) else {}
 
 
@@ -130,7 +130,7 @@ def create_coordinator(
 ) -> Any:
     """Create the Ray actor of a coordinator, preferably on one of `machines`; return its handle.
 
-    It prefers the machine named `home`, if that is among them. It listens at `host`, by default its
+    The machine named `home` is the first choice. The coordinator listens at `host`, by default its
     machine's address. Raises ClusterExistsError if the actor already exists.
     """
     names = [machine.name for machine in machines]
@@ -260,7 +260,7 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return each actor's short status, with only the membership rows that differ from `known`."""
+    """Return {member name: short status}, omitting the parts of its view that match `known`."""
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)
@@ -290,7 +290,10 @@ def publish(cluster: str, view: View) -> None:
 def publish_within(
     cluster: str, view: View, statuses: Mapping[str, Mapping[str, Any]], within_s: float
 ) -> None:
-    """Send a view to the nodes, which discard it if their `statuses` are over `within_s` old."""
+    """Send a membership view to the serving nodes, with a deadline.
+
+    A node ignores the view if it arrives over `within_s` after that node's report in `statuses`.
+    """
     rows, calls = view.to_rows(), {}
     for name, one in statuses.items():
         if one["state"] in SERVING:
@@ -307,7 +310,7 @@ def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
 def dir_for_new_node(
     cluster: str, machine: str, view: View, statuses: Mapping[str, Mapping[str, Any]]
 ) -> Path:
-    """Check that `machine` can run a new node, and return the data directory to put it in."""
+    """Check that `machine`'s release can run a new node; return the cluster's data directory."""
     if not (folders := data_dirs(statuses)):
         raise UnavailableError(
             1,

@@ -1,6 +1,6 @@
 """The loop that adds and replaces nodes as machines come and go (core/membership/following.py).
 
-Only the leader looks at machines and nodes. Other coordinators only read its journal.
+One coordinator, the leader, checks machines and nodes. The others read its journal of changes.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """Check Ray's machines once, if leader. Return whether that has changed the cluster."""
+        """If leader, adjust the nodes to Ray's machines once. Return whether a change was made."""
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

@@ -1,4 +1,4 @@
-"""The setting and the journal of `--follow-machines`, kept in Ray's key-value store.
+"""The `--follow-machines` setting and its journal of node changes, in Ray's key-value store.
 
 That store has no compare-and-swap, but it can create a key only if the key is absent. So each
 version of the journal has a key of its own, and the highest version counts.
@@ -15,7 +15,7 @@ NAMESPACE = b"dynamo_ray/following"
 
 
 def read_setting(cluster_id: bytes) -> float | None:
-    """Return the seconds until a lost machine is replaced: 0 if disabled, None if never set."""
+    """Return the delay (s) before a lost machine is replaced: 0 for never, None if not set."""
     value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     return float(value) if value else None
 
@@ -33,7 +33,7 @@ def read_journal(cluster_id: bytes) -> Journal:
 
 
 def write_journal(cluster_id: bytes, journal: Journal) -> bool:
-    """Write a version of the journal. Return False if that version or a later one exists."""
+    """Save the `--follow-machines` journal. Return False if the same or a later version exists."""
     key, packed = f"{cluster_id.hex()}/{journal.version:016x}", msgpack.packb(journal.to_dict())
     if ray_internals.kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
         return False

@@ -5,7 +5,8 @@
 - A coordinator that Ray restarted on another machine returns once its node answers again.
 - A change of the pool that was interrupted is finished.
 
-The first coordinator that answers does this for all other members, and the second for the first.
+Of the responsive coordinators, the first by name moves all other members, and the second moves the
+first coordinator.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Repair(NamedTuple):
 
 
 def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
-    """Periodically move displaced actors back to their machines. Runs in the coordinator `me`."""
+    """Periodically move actors back to their assigned machines. Runs in the coordinator `me`."""
     since: dict[str, float] = {}
     earlier = 0
     # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
@@ -59,7 +60,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return the actor restarts and pool changes that the coordinator `me` should make now."""
+    """Return actions for the coordinator `me`: move misplaced actors, finish resizing the pool."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []

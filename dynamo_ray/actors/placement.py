@@ -109,7 +109,7 @@ _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one i
 
 @contextmanager
 def short_waits() -> Iterator[None]:
-    """Shorten this thread's timeout for Ray tasks that inspect disks to SHORT_INSPECT_S."""
+    """Within the block, wait only SHORT_INSPECT_S for this thread's Ray tasks that check disks."""
     token = _inspect_s.set(SHORT_INSPECT_S)
     try:
         yield
@@ -132,8 +132,8 @@ def spread_machines(
 ) -> list[Machine]:
     """Return the machines of a `--spread` cluster, proposing a name for each disk that has none.
 
-    Writes nothing. `copies` is the number of machines that a new cluster needs. `only` has the ids
-    of the Ray nodes whose disks may count as new (default: all).
+    Writes nothing. `copies` is the number of machines that a new cluster needs. Names are proposed
+    only for disks on the Ray nodes whose ids are in `only` (default: all).
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -197,7 +197,10 @@ def _inspected(folder: str) -> list[RayNode]:
 
 
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
-    """Inspect disks in Ray tasks. `names` is {Ray node id: name to give an unnamed disk, or ""}."""
+    """Return {Ray node id: name and usability of the disk with `folder`}, and cache the result.
+
+    `names` maps each Ray node to check to the name to write if its disk has none ("" for no write).
+    """
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}
     answers = replies(calls, _inspect_s.get())
@@ -335,7 +338,7 @@ def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
 
 
 def own_machine(spread_dir: str = "") -> Machine:
-    """Return the machine that runs this process. Its name is "" if it holds no data."""
+    """Return the machine that runs this process, named "" if it is not a storage machine."""
     labels: Mapping[str, Any] = ray.get_runtime_context().get_node_labels()
     if not spread_dir and MACHINE not in labels:
         return Machine("", "", LOOPBACK)

@@ -54,9 +54,9 @@ def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
 
 
 def reconcile(cluster: str) -> ClusterInfo | None:
-    """Start and stop coordinators until each node has one, unless the pool's size is fixed.
+    """Start and stop coordinators until there is one per node, unless their number is fixed.
 
-    Returns the cluster with its new view, or None for a fixed pool. It is safe to interrupt and to
+    Returns the updated ClusterInfo, or None if the number is fixed. It is safe to interrupt and to
     repeat. Raises UnavailableError if a coordinator cannot start.
     """
     if not pool_setting.is_automatic(fleet.locate(cluster).config.cluster_id):

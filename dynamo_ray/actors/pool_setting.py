@@ -1,7 +1,7 @@
-"""Whether a running cluster keeps a coordinator beside each node, stored in Ray's key-value store.
+"""A flag in Ray's key-value store: whether a running cluster keeps one coordinator per node.
 
-A cluster that an older release started has no entry. Its pool stays as it is, because an operator
-may have chosen its size.
+A cluster that an older release started has no entry. Its coordinators stay as they are, because an
+operator may have chosen their number.
 """
 
 from __future__ import annotations

@@ -27,8 +27,8 @@ _log = logging.getLogger("dynamo_ray.pool")
 def monitor_machines(cluster: str, me: str, view: Callable[[], View] = View) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
-    Each coordinator runs this loop, and passes its own name as `me`. In a large pool, only the
-    first few in its current `view` ask Ray, because the answer grows with the cluster.
+    Each coordinator runs this loop, and passes its own name as `me`. Only the first few
+    coordinators in `view` poll, because Ray's list of machines grows with the cluster.
     """
     since: dict[str, float] = {}
     while True:

@@ -1,4 +1,4 @@
-"""Registers what add-ons contribute to a cluster's status and to restores."""
+"""Registers the add-ons' admin hooks: the status of the Redis port, and the restore of CRDTs."""
 
 from __future__ import annotations
 

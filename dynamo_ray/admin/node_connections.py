@@ -101,7 +101,7 @@ class NodeConnections:
     ) -> Any:
         """Send `message` to a replica, and return the decoded reply, or None on failure.
 
-        The replica refuses it unless `epoch` matches its own version of the partition's owners.
+        `epoch` is the version of the partition's owner list. A replica with another epoch refuses.
         """
         connection = self._connections.get(node)
         expires_ms = connection.remote_expiry(int(timeout_s * 1000)) if connection else 0

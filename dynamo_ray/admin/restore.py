@@ -192,7 +192,7 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Read the backed-up keys `saved` from the cluster; count keys that the backup lacks."""
+        """Return the cluster's states of the keys `saved`; count the keys that the backup lacks."""
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):
@@ -281,7 +281,7 @@ class _Restorer:
         return sorted(member.name for member in members if member.node in self._failed)
 
     async def _merge(self, batch: _Batch) -> None:
-        """Send keys to their owners. Raises RestoreStoppedError unless W owners fsync them."""
+        """Have the owners merge the batch's keys. Raises RestoreStoppedError unless W fsync."""
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
         # from a backup (core/replica/dot_allocator.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)

@@ -1,9 +1,9 @@
 """Restores the linearizable keys of a backup. Each write gives its key a higher version number.
 
-A multi-key object (dynamo_ray/add_ons.py) is selected by its root key, and restored as a whole:
-first its parts, and last its root. So an interrupted restore leaves no root that leads to the wrong
-parts, and a repetition finds what is left to do. An overwrite also deletes the parts that the
-backup lacks.
+A multi-key object such as a LangGraph thread (dynamo_ray/add_ons.py) has a root key that leads to
+its other keys, the parts. Selecting the root restores the whole object, root last. So an
+interrupted restore leaves no root that leads to the wrong parts, and a rerun finishes the work. An
+overwrite also deletes the parts that the backup lacks.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ SHORTENED = 0.9
 
 
 async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
-    """Return the root key of each multi-key object in the backup, by the object's id.
+    """Return {object id: main key} for the backup's multi-key objects, such as LangGraph threads.
 
-    Raises BadRequestError or BackupRefusedError if the restore would leave one of them incomplete.
+    Raises BadRequestError or BackupRefusedError if the restore would leave an object incomplete.
     """
     roots: dict[bytes, bytes] = {}
     touched: set[bytes] = set()
@@ -94,7 +94,7 @@ class ExactRestorer:
         return self._done
 
     def _root_of(self, key: bytes) -> bytes:
-        """Return the root key of the multi-key object to which `key` belongs, or else `key`."""
+        """Return the main key of the multi-key object (say, a set) containing `key`, else `key`."""
         return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
@@ -187,7 +187,7 @@ class ExactRestorer:
         return not self._is_same(row, found) and not self._has_expired(row)
 
     def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether the row is an expired lock that would overwrite a lock that is held."""
+        """Return whether the backup's `row` (say, a lock) has expired but its key is in use now."""
         return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:

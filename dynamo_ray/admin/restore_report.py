@@ -134,7 +134,7 @@ class RestoreResult:
 
     @property
     def not_restored(self) -> int:
-        """The number of keys of all kinds whose value differs from the one in the backup."""
+        """The number of keys, including CRDT and exact keys, left without the backup's value."""
         exact = self.exact.counts.not_restored if self.exact else 0
         return self.ordinary.not_restored + self.shared.not_restored + exact
 

@@ -18,8 +18,8 @@ EXAMPLES = 5
 def own_prefix(key: bytes) -> bytes:
     """Return the most specific restore prefix that still selects the linearizable key `key`.
 
-    A LangGraph thread or first_seen set counts as a folder, so that `t1/` selects `t1` without
-    `t10`.
+    For the main key of a LangGraph thread or first_seen set, a slash is appended: the prefix `t1/`
+    selects the thread `t1` but not `t10`.
     """
     return key + b"/" if is_thread_or_set(key) else key
 
@@ -30,7 +30,7 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether `key` is outside `prefix`, but stores the schema of dataset rows inside it."""
+    """Return whether `prefix` selects dataset rows but not `key`, which holds their schema."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)

@@ -43,7 +43,7 @@ class _Contents(NamedTuple):
 
 
 def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
-    """Return the result of merging a key's state in the backup with its current one, `held`."""
+    """Predict the restore's outcome if a key's backup state `saved` is merged into `held`."""
     if held in (None, saved) and _is_plain(saved):
         return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return the outcome for a key that only the cluster has; None if it is deleted or expired."""
+    """Return how a restore reports a key that the backup lacks; None if deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

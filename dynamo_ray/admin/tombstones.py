@@ -14,10 +14,10 @@ from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate
 async def versions_of(
     nodes: NodeConnections, partition: int, keys: Sequence[bytes]
 ) -> dict[bytes, int]:
-    """Return the versions of these keys of a partition; 0 for a key whose tombstone is gone.
+    """Return {key: version number} for deleted linearizable keys; 0 if the tombstone is gone.
 
-    `nodes` needs member credentials. A key is left out if no owner answers for it, as owners of
-    releases before 0.7 cannot.
+    `nodes` needs member credentials. A key is left out if no owner answers for it. Nodes with a
+    release before 0.7 do not support this request.
     """
     found: dict[bytes, int] = {}
     for node in nodes.ring.owners(partition):

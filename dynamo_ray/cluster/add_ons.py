@@ -1,4 +1,4 @@
-"""Registers the add-ons' methods of Cluster, and their steps in starting and upgrading one."""
+"""Registers what add-ons such as the Redis port add to `Cluster`, to startup and to upgrades."""
 
 from __future__ import annotations
 

@@ -97,7 +97,11 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return one value per dataset row of a key. `shared` counts its siblings that are CRDTs."""
+    """Return the values of a key's rows: one, or one per sibling if CRDTs could not be merged.
+
+    `shared` is the number of siblings that are CRDTs. With siblings="list", there is always one
+    row.
+    """
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]
         return [stored] if read.siblings == LIST else stored

@@ -130,7 +130,7 @@ def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None
 def _nodes_by_machine(
     stopped: StoredCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
-    """Return {machine: names of the nodes to delete there, or None if they are deleted}."""
+    """Return {machine: names of the nodes to delete there, or None if that is already done}."""
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
     if (stored := read_stored(stopped.folder)) and stored.deleting:
         return {**nodes, **stored.deleting}
@@ -167,10 +167,10 @@ def check_free(folder: Path) -> None:
 
 
 def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -> list[Path]:
-    """Delete a cluster's node directories on this machine, and return those that are left.
+    """Delete a cluster's node directories in `folder`; return the node directories that remain.
 
-    One whose identity cannot be read is deleted only if it is among `names`. Raises
-    ClusterExistsError if one is in use.
+    A directory with an unreadable identity file is deleted only if its name is in `names`. Raises
+    ClusterExistsError if a directory is in use.
     """
     nodes = [
         node

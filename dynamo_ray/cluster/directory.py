@@ -69,7 +69,7 @@ def views_in(folder: Path) -> list[Any]:
 
 
 def save_defaults(started: StoredCluster) -> None:
-    """Save the settings that can change in CLUSTER.json, as the defaults for the next start."""
+    """Save a started cluster's settings in CLUSTER.json, as the defaults for the next start."""
     saved = read_file(started.folder / CONFIG_FILE)
     if (saved.config, _defaults(saved)) != (started.config, _defaults(started)):
         write_stored(started)
@@ -101,7 +101,10 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
 
 
 def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
-    """Save a setting by `keep(folder, *args)`, locally or on Ray's nodes. Return an error or ""."""
+    """Save a setting in CLUSTER.json, on whichever machine has it. Return an error message or "".
+
+    Calls `keep(folder, *args)` locally, then on all Ray nodes, until a call returns True.
+    """
     why = "it is on no Ray node"
     for folder in sorted(folders):
         try:
@@ -115,7 +118,7 @@ def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any
 
 
 def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[Path]:
-    """Return the paths of a cluster's data directory, from node statuses and the local profile."""
+    """Return every path that the nodes or this machine's records give as the data directory."""
     profile = load_profile(cluster)
     saved = [Path(profile.data_dir)] if profile and profile.data_dir else []
     return {*actors.fleet.data_dirs(statuses), *saved}

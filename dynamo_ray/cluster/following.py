@@ -1,7 +1,7 @@
 """Switches `--follow-machines` on or off, which adds and replaces nodes as machines come and go.
 
-A running cluster has the setting in Ray (actors/following_store.py), and a stopped one in
-CLUSTER.json. A change writes both.
+A change is written both to Ray's key-value store (actors/following_store.py), for the running
+cluster, and to CLUSTER.json, for the next start.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def publish(stored: StoredCluster) -> None:
 
 
 def change(cluster: str, replace_after_s: float) -> None:
-    """Set the seconds after which a running cluster replaces a lost machine; 0 disables it."""
+    """Set how long a running cluster waits to replace a lost machine; 0 ends `follow_machines`."""
     info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)

@@ -33,7 +33,7 @@ def machines(ray_address: str) -> list[Machine]:
 
 
 def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
-    """Return `arguments` with the machines that `start` would use. Changes nothing."""
+    """Return `arguments` plus the machines that `start` would choose, for a dry run."""
     stored = directory.read_stored(folder)
     if not (stored.spread if stored else arguments.spread):
         return replace(arguments, machines=machines(ray_address))

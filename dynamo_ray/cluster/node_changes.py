@@ -44,7 +44,7 @@ POLL_S, POLL_S_MAX = 0.2, 2.0
 class Transfers:
     """The progress of partition transfers, while nodes are added, drained or replaced.
 
-    `left` counts the replicas still to move. `giving` maps each source's name to the status of its
+    `left` counts the replicas still to move. `giving` maps each sending node to the status of its
     moves (docs/operating/nodes.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
@@ -72,7 +72,7 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 
 
 def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
-    """Request the partition transfers that would balance the ring, and return their number.
+    """Request the transfers that would balance the ring of the cluster `name`; return how many.
 
     Does nothing and returns 0 while other transfers run. Unless `forced` is set, raises
     UnsafeChangeError if a partition that would move has fewer than W live copies.
@@ -99,7 +99,7 @@ def settle(
 
     Unless `forced` is set, raises UnsafeChangeError if a partition to be moved has fewer than W
     live copies. Raises TimeoutError after `timeout_s`. Moves that have begun continue in both
-    cases. `known` is a plan that saves planning again, if the ring has not changed since.
+    cases. `known` is an earlier plan, which is reused if the ring has not changed.
     """
 
     def remaining() -> str:
@@ -259,7 +259,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return the number of possibly incomplete partitions on `node` in the cluster `name`."""
+    """Return how many partitions of `node` may still lack data. `name` is the cluster's name."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))
@@ -472,7 +472,7 @@ class NodeChanges:
     ) -> Restart:
         """Change settings by a rolling restart, also for later starts (docs/reference/settings.md).
 
-        The settings are given as in `start`, and those that depend on them rise with them. A change
+        Settings are given as in `start`. Raising one also raises those that depend on it. A change
         that weakens a guarantee needs `force`. After an interruption or an error, call it again.
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.

@@ -244,7 +244,7 @@ def _repair_registers(
 
 
 def _owned(place: NodeDir, identity: identities.Identity) -> frozenset[int]:
-    """Return the partitions that the node owns according to the view in its directory."""
+    """Return a stopped node's partitions, according to the membership view saved on its disk."""
     config = _config_in(place.folder.absolute().parent)
     if config is None:
         return frozenset(range(identity.partitions))

@@ -1,7 +1,7 @@
-"""Rolling restarts without an upgrade: of chosen members, or of all to change their settings.
+"""Rolling restarts on the same release, to restart chosen members or to change the settings.
 
-The settings are among an actor's arguments, so each member gets a new actor, which Ray then also
-restarts with the new settings. The rules are in core/setting_changes.py.
+Ray restarts an actor with its original arguments, which include the settings. So to change
+settings, each member gets a new actor. The allowed changes are in core/setting_changes.py.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def _plan(
 
 
 def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
-    """Return the members in restart order. Raises BadRequestError if their release would change."""
+    """Return member names in restart order. Raises BadRequestError on a release mismatch."""
     members = observed.members
     if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
         raise BadRequestError(

@@ -216,7 +216,7 @@ class Rollout:
             _save_encryption(observed, self._encrypt)
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        """Return the cluster's status, and the members to restart even if they are up to date."""
+        """Return (the cluster's status, names of members that must restart even if up to date)."""
         return actors.rolling_restart.observe(self._cluster), self._forced
 
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:

@@ -58,7 +58,7 @@ class Block:
                 columns[place] = _packed(self._padded(column))
 
     def known(self, series: Series) -> bytes:
-        """Return one flag per poll, which is 1 if that poll has a value for the time `series`."""
+        """Return one byte per poll: 1 if the poll has a value for `series` (metric, member)."""
         known = self._known.get(series, b"")
         return bytes(known) + bytes(len(self.times) - len(known))
 

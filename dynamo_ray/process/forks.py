@@ -29,7 +29,7 @@ _inherited: list[object] = []
 class PerProcess(dict[int, T]):
     """A dict keyed by process id, so that a forked child does not use its parent's value.
 
-    The values of other processes must be neither used nor freed, because they share sockets.
+    A child must neither use nor free an inherited value, whose sockets the parent still uses.
     """
 
     def __init__(self) -> None:

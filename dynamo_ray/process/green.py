@@ -146,7 +146,8 @@ class RealThread:
 class Completion:
     """Tells one waiting thread or greenlet that another thread has finished its work.
 
-    It uses no lock, so a signal handler can wait for one while it interrupts the wait for another.
+    It uses no lock, so a signal handler can wait on a Completion even if the interrupted code is
+    waiting on another.
     """
 
     __slots__ = ("_done", "_waiter")

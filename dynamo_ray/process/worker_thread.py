@@ -21,8 +21,8 @@ Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 class WorkerThread:
     """A thread that runs blocking calls in order, until it is stopped or garbage collected.
 
-    Every fsync of a vote or a put passes through here. `run_in_executor` would add a second future
-    with its locks, and one more iteration of the event loop.
+    Every fsync of a Paxos vote or a put uses this class, so overhead matters. `run_in_executor`
+    would add a second future with its locks, and one more iteration of the event loop.
     """
 
     def __init__(self, name: str) -> None:
@@ -55,7 +55,7 @@ def _work(jobs: SimpleQueue[Job | None]) -> None:
 
 
 def run_job(job: Job | None) -> bool:
-    """Call the job's function, and pass the outcome to its future. Return False for None."""
+    """Run a (function, future) job and resolve the future. Return False if `job` is None (stop)."""
     # A function of its own, so that the waiting thread keeps no reference to the last call.
     if job is None:
         return False

@@ -105,7 +105,7 @@ def _skip(*args: object, **options: object) -> None:
 
 @_needed_to("keep a new local Ray cluster offline (one that you start with `ray start` works)")
 def stay_offline(block: ExitStack, has_dashboard: bool = False) -> None:
-    """Keep a Ray node that starts before `block` ends from contacting other machines."""
+    """Patch Ray until `block` closes, so that a starting Ray node contacts no outside service."""
     # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
     # Even if those are disabled, it queries the metadata servers of three clouds, and after
     # `ray start` it reports to Ray's makers that they are disabled.
@@ -159,7 +159,7 @@ def uses_token() -> bool | None:
 
 @_falls_back(None)  # joining then fails, with the advice to set the variables before Python starts
 def reread_token_settings() -> None:
-    """Apply Ray's environment variables in a process that has imported Ray but not joined it."""
+    """Make Ray reread its authentication variables, after `import ray` but before `ray.init`."""
     raylet = _ray("_raylet")
     if has(TOKENS):
         raylet.Config.initialize("")
@@ -168,7 +168,7 @@ def reread_token_settings() -> None:
 
 @_falls_back(None)  # `ray.init` makes the same checks, with less helpful errors
 def other_versions(address: str) -> tuple[str, str] | None:
-    """Return the Ray and Python versions of a Ray cluster if this process cannot join it."""
+    """Return a Ray cluster's (Ray, Python) versions if incompatible with ours, or else None."""
     if has(TOKENS):  # if a token is required and missing, Ray would kill this process
         setup = _ray("_private.authentication.authentication_token_setup")
         setup.ensure_token_if_auth_enabled(create_token_if_missing=False)
@@ -210,7 +210,7 @@ def kv_get(key: str | bytes, namespace: bytes) -> bytes | None:
 
 @_needs_store
 def kv_put(key: str, value: str | bytes, namespace: bytes, overwrite: bool = True) -> bool:
-    """Store a value, and return whether the key existed."""
+    """Write to Ray's key-value store, and return whether the key already existed."""
     return bool(_ray(KV)._internal_kv_put(key, value, overwrite=overwrite, namespace=namespace))
 
 
@@ -262,7 +262,7 @@ def create_without(
 ) -> Any:
     """Create an actor that does not inherit these fields of the job's runtime environment.
 
-    Returns its handle, or None if this Ray cannot do that.
+    Returns the actor's handle, or None if the installed version of Ray does not support this.
     """
     # A null overrides the job's value, but `.options` would drop it.
     hook = _ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR
@@ -318,7 +318,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Wrap Ray's regex for log lines to hide in the class `pattern`, unless it is wrapped."""
+    """Extend Ray's log filter, once, by replacing its skip regex with `pattern(skip_regex)`."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)
@@ -344,7 +344,7 @@ def tell_driver(worker: Any, text: str, wall_s: float) -> None:
 
 @_falls_back(None)
 def tell_ancestors_driver(text: str, timeout_s: int) -> None:
-    """Show `text` at the driver of the task from which this process descends."""
+    """Print `text` at the Ray driver whose task is an ancestor of this process."""
     psutil = _ray("_private.services").psutil  # Ray's own copy
     words = psutil.Process(int(os.environ["RAY_RAYLET_PID"])).cmdline()
     flags = dict(word.split("=", 1) for word in words if "=" in word)
@@ -355,7 +355,7 @@ def tell_ancestors_driver(text: str, timeout_s: int) -> None:
 
 
 def _job_of(pids: list[int], logs: Path) -> Any:
-    """Return the job of the first worker among `pids`, or else the id that means all jobs."""
+    """Return the Ray job id of the first Ray worker in `pids`, or else the nil id (all jobs)."""
     # RAY_JOB_ID is empty in a worker that Ray started in advance, but its log names the job.
     for pid in pids:
         for log in logs.glob(f"worker-*-{pid}.out"):

@@ -58,7 +58,7 @@ def keep_quiet() -> None:
 
 
 def with_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments for `ray.init`."""
+    """Return the arguments for `ray.init`: this module's defaults, overridden by `options`."""
     merged = {**_defaults, **options}
     if "runtime_env" in merged:  # Ray replaces the paths in it, and a later call compares it
         merged["runtime_env"] = deepcopy(merged["runtime_env"])

@@ -17,7 +17,7 @@ LIMIT_S = 20
 
 
 def main(text: str) -> None:
-    """Send `text` to the driver of the task from which this process descends, and exit."""
+    """Print `text` at the Ray driver whose task is an ancestor of this process, then exit."""
     signal.alarm(LIMIT_S)
     tell_ancestors_driver(text, LIMIT_S)
     os._exit(0)  # disconnecting from Ray would take time

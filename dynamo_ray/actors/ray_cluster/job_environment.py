@@ -1,8 +1,8 @@
 """Keeps the cluster's actors from inheriting the `runtime_env` of the Ray job that creates them.
 
 Ray rebuilds an actor's environment when it restarts the actor, and gives up for good if that fails.
-Members outlive the job, and with it its archives, package index and setup hook. So they inherit
-only its environment variables, unless the machines have this package only through the job.
+The job's archives, package index and setup hook may be gone by then. So members inherit only the
+job's environment variables, unless the machines need the `runtime_env` to import dynamo-ray.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) ->
 
 @lru_cache(maxsize=1)
 def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
-    """Return whether the Ray nodes can import this release without the `runtime_env` `fields`."""
+    """Return whether Ray's nodes can import this dynamo-ray release without the job's runtime_env.
+
+    `fields` names the parts of the runtime_env to leave out.
+    """
 
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:

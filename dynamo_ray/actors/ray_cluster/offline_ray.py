@@ -1,7 +1,7 @@
-"""Starts Ray without the requests that it would send beyond this machine.
+"""Starts Ray without its requests to cloud metadata servers and its usage statistics service.
 
-Ray has no setting that stops them, so this module replaces the two functions that lead to them, in
-the process that starts a Ray node. Run as a script, it is the `ray` command with those changes.
+Ray has no setting that stops these requests, so this module patches two of Ray's functions in the
+process that starts a Ray node. Run as a script, it is the `ray` command with those changes.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ RAY_COMMAND = (sys.executable, "-P", __file__)
 
 @contextmanager
 def offline(has_dashboard: bool = False) -> Iterator[None]:
-    """Keep a Ray node that is started in the block from contacting other machines.
+    """Keep a Ray node started in the block from contacting cloud metadata and usage servers.
 
-    The node has no labels for the type and topology of TPUs. With `has_dashboard`, Ray's API server
-    runs, and sends its requests.
+    As a side effect, the node gets no labels for TPU type and topology. With `has_dashboard`, Ray's
+    API server runs, and still contacts those servers.
     """
     with ExitStack() as block:
         _ray_internals().stay_offline(block, has_dashboard)

@@ -1,4 +1,4 @@
-"""Finds out which machines Ray has, which of them it drains, and which it cannot reach.
+"""Finds out which of Ray's machines are reachable, being drained, or unreachable.
 
 With the settings of cluster.yaml, Ray lists a silent machine as alive for 15 minutes. So a task on
 Ray's head tries to connect to each machine whose nodes do not answer.
@@ -43,7 +43,7 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return the reachable machines, those that Ray drains, and those whose disk is missing."""
+        """Return (reachable machines by name, names of draining machines, missing disks' names)."""
         alive = _alive()
         draining = {*draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}
@@ -97,9 +97,10 @@ class Presence:
 
 
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
-    """Return the machines on which a command may start a node. Writes nothing.
+    """Return the machines that could host a new storage node. Writes nothing.
 
-    Leaves out a host on which the disk of a node in `staying` is expected, but is not mounted.
+    `staying` lists the nodes that remain members. A host with such a node's disk unmounted is left
+    out.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -118,7 +119,10 @@ def _alive() -> RayNodes:
 def _expected_disks(
     info: ClusterInfo, members: Sequence[Member], alive: RayNodes
 ) -> dict[str, set[str]]:
-    """Return {Ray node id: names of the disks last seen at its address or host name, if unique}."""
+    """Return {Ray node id: names of the disks that should be mounted on that Ray node}.
+
+    A disk is expected if it is the only one last seen at the Ray node's address or host name.
+    """
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)
     records = info.view.nodes()

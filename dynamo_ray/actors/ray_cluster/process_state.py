@@ -32,7 +32,7 @@ def parents_ray() -> str:
 
 
 def check_process() -> None:
-    """Raise if Ray would hang in this process, because of a fork or of patched threads."""
+    """Raise an error if Ray calls would hang: after a fork, or under gevent or eventlet."""
     if green.has_green_threads() and not is_connected():  # `ray.init` would never return
         raise BadRequestError(
             "Ray cannot be joined once gevent or eventlet has patched threads; use"

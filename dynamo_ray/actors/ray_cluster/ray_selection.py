@@ -28,7 +28,7 @@ def is_chosen(ray_address: str | None) -> bool:
 
 
 def needs_new_ray(ray_address: str | None) -> bool:
-    """Return whether a new local Ray must start: none is chosen, or the address is "local"."""
+    """Return whether to start a local Ray cluster: no existing one is selected, or "local" is."""
     is_local = wanted_address(ray_address) == LOCAL_ADDRESS and not is_connected()
     return is_local or not is_chosen(ray_address)
 
@@ -53,7 +53,7 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Record the `ray.init` options used in the block; refuse new ones if already connected."""
+    """Record the block's `ray.init` options, or raise if already connected with different ones."""
     if options is IMPLICIT or not options:
         yield
         return
