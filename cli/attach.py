@@ -54,7 +54,7 @@ def connect_ray(profile: Profile | None) -> str | None:
 def check_identity(
     config: ClusterConfig, name: str, profile: Profile | None, ray_address: str | None
 ) -> None:
-    """Raise CommandError if the running cluster's id differs from the id in the saved profile."""
+    """Raise CommandError if the running cluster's id is not the one that `start` saved locally."""
     if profile and profile.cluster_id not in ("", config.cluster_id.hex()):
         raise CommandError(
             Exit.REFUSED,

@@ -108,7 +108,7 @@ def _is_hex(text: bytes, digits: int) -> bool:
 
 
 def composite_of_root(key: bytes) -> bytes | None:
-    """Return the id of the multi-key object (set, thread, item) with root key `key`, or None."""
+    """Return the id of the LangGraph thread, item or `first_seen` set rooted at `key`, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_ID:
         return set_of_log(logs_of(key.removeprefix(ID_PREFIX)))
@@ -118,7 +118,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the multi-key object (set, thread, item) with data in `key`, or None."""
+    """Return the id of the LangGraph thread, item or `first_seen` set owning data `key`, if any."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -129,13 +129,14 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether a multi-key object's root key is rewritten whenever the object gains a key.
+    """Return whether an add-on rewrites an object's main key `root` whenever it adds a data key.
 
-    The root of a `first_seen` set is not. Its version only validates the coordinators' caches.
+    True for LangGraph's threads and items. False for a `first_seen` set, where the version of the
+    main key only validates the coordinators' caches.
     """
     return not root.startswith(ID_PREFIX)
 
 
 def is_thread_or_set(key: bytes) -> bool:
-    """Return whether an exact key is the root of a LangGraph thread or of a set of `first_seen`."""
+    """Return whether `key` is the main key of a LangGraph thread or of a `first_seen` set."""
     return key.startswith(ID_PREFIX) or composite_of_root(key) == key

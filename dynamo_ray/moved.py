@@ -155,7 +155,7 @@ def _new_path(path: str) -> str | None:
 
 
 class Moved(MetaPathFinder, Loader):
-    """An import hook that answers an old path with the module at the new one."""
+    """An import hook that redirects a module's path in earlier releases to its current path."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -179,7 +179,7 @@ class Moved(MetaPathFinder, Loader):
 
 
 def keep_names(package: str, *modules: str) -> None:
-    """Keep the names in `modules` importable from `package`, as in earlier releases."""
+    """Make `from package import name` also search the submodules `modules`, for older programs."""
 
     def get(name: str) -> Any:
         # `from package import submodule` asks here first, and must not load the other modules.
@@ -195,6 +195,6 @@ def keep_names(package: str, *modules: str) -> None:
 
 
 def remember() -> None:
-    """Install the import hook for old paths ahead of all others, so no module is loaded twice."""
+    """Install the import hook for renamed modules. It goes first, so no module is loaded twice."""
     if not any(isinstance(one, Moved) for one in sys.meta_path):
         sys.meta_path.insert(0, Moved())

@@ -34,7 +34,7 @@ Resolver = Callable[[Sequence[Sibling[V]]], V]
 
 
 class _BytesSibling(bytes):
-    """A sibling in a ConflictError. It is also bytes, because programs use it as the value."""
+    """A sibling in a ConflictError. Subclasses bytes, so callers can also use it as a raw value."""
 
     wall_ms: int
 
@@ -108,7 +108,7 @@ def _distinct(items: list[Any]) -> list[Any]:
 
 
 def _with_types(item: Any) -> Any:
-    """Return a form of `item` in which 1, 1.0 and True differ, as in JSON, and NaNs are equal."""
+    """Return a comparison key in which 1, 1.0 and True differ, as in JSON, and NaNs are equal."""
     if isinstance(item, dict):
         return {name: _with_types(one) for name, one in item.items()}
     if isinstance(item, list | tuple):

@@ -112,8 +112,8 @@ async def check_plain_write(
 ) -> bool | None:
     """Raise CommandError if a put of `value`, or a delete (None), would destroy a CRDT at `key`.
 
-    Returns whether the key has a value. Returns None if the key was not read, because a write must
-    not depend on a read quorum.
+    Otherwise returns whether the key has a value, or None if the read was skipped or failed. A
+    failed read is ignored, because a write must not depend on a read quorum.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 

@@ -117,7 +117,7 @@ async def dump(
 
 @contextmanager
 def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
-    """Yield a writer for the format of `path`'s extension, or of NDJSON to stdout for None."""
+    """Yield a dump writer in the format of `path`'s extension; without a path, NDJSON to stdout."""
     if path is None:
         yield NdJsonSink(sys.stdout.buffer, exact)
         return
@@ -139,7 +139,7 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
 ) -> int:
-    """Dump the selected keys into `sink`. Return about how many linearizable keys were left out."""
+    """Dump keys to `sink`. For a full ordinary dump, return about how many exact keys it omits."""
     from dynamo_ray.admin.scan import open_reader
 
     def write(page: Any) -> None:

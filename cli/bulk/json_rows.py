@@ -196,7 +196,7 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error text if an option like `--key a.b` is a field name in only some rows."""
+        """Return an error message if an option like `--key a.b` names a field in only some rows."""
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
             if self._are_names.setdefault(wanted, found) != found:
@@ -208,7 +208,7 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Strip DynamoDB's or MongoDB's type wrappers from a row. Return it and a user notice.
+        """Return the row without DynamoDB's or MongoDB's type wrappers, and a notice for the user.
 
         A row keeps its wrappers if --key names one, as in `id.S`. For compatibility, so does a
         MongoDB document whose key is a single field without a wrapper.

@@ -24,7 +24,7 @@ PREFIX_BYTES = 8  # before the FlatBuffer of an Arrow message
 
 
 def narrowed_footer(file: pa.NativeFile) -> tuple[pq.FileMetaData, pa.Schema] | None:
-    """Return the file's metadata and stored schema with 64-bit in place of 128-bit integers.
+    """Return a Parquet file's metadata and Arrow schema, with int128 types declared as int64.
 
     Returns None if the file has no stored schema.
     """
@@ -58,7 +58,7 @@ def _slot(message: bytearray, table: int, number: int) -> int:
 
 
 def _fields(message: bytearray, slot: int) -> Iterator[int]:
-    """Yield the offsets of the Arrow fields, nested too, in the FlatBuffer vector at `slot`."""
+    """Yield the byte offset of each Arrow field in the vector at `slot`, and of its children."""
     if slot:
         vector = _target(message, slot)
         for index in range(struct.unpack_from("<I", message, vector)[0]):

@@ -188,7 +188,10 @@ class ParquetSource(Source):
 
 
 def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
-    """Return the Arrow schema in a Parquet file's metadata, which pyarrow applies only in part."""
+    """Return the Arrow schema in Parquet metadata, or None unless it has the columns `names`.
+
+    The schema is read here because pyarrow applies only part of it.
+    """
     with suppress(*CORRUPT):
         schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))
         return schema if schema.names == names else None
@@ -205,7 +208,7 @@ def _is_wanted(name: str, columns: Columns) -> bool:
 
 
 def _primitives(kind: pa.DataType) -> list[str]:
-    """Return the names of the primitive types within a type, in the order of their columns."""
+    """Return the names of the primitive types nested in an Arrow type, in Parquet column order."""
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     kind = getattr(kind, "storage_type", kind)
     inner = [name for at in range(kind.num_fields) for name in _primitives(kind.field(at).type)]

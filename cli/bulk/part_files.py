@@ -51,9 +51,9 @@ OTHER_HEADER = (
 
 
 class PartsSource(Source):
-    """The rows of all part files under a folder, in a stable order, with their partition columns.
+    """Reads a folder of part files as one table, in a stable order, adding the partition columns.
 
-    A part that cannot be read is refused, and the other parts are still read.
+    An unreadable file is reported as a Refusal, and the other files are still read.
     """
 
     def __init__(

@@ -179,7 +179,7 @@ class TextReader:
     def rest_of(self, line: str) -> str:
         """Read the remainder of `line`, if it was truncated at the length limit; else return "".
 
-        To save memory, each word in the result is replaced by "x".
+        To save memory, each word is replaced by "x": callers only look for the end of the row.
         """
         # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]

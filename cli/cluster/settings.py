@@ -30,7 +30,8 @@ def settings(
 ) -> None:
     """Show or change the cluster's settings.
 
-    A change restarts the members one at a time while the cluster serves. Later starts keep it.
+    A change restarts the members one at a time, while the cluster keeps serving. The new settings
+    are saved, and also apply after `stop` and `start`.
     """
     from dynamo_ray.cluster import reconfiguring
 

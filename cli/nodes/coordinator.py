@@ -17,8 +17,8 @@ def scale(
 ) -> None:
     """Start or stop coordinators until there are N, without failing any request.
 
-    Also replaces coordinators that are permanently lost. `auto` restores the default, which on
-    several machines is one beside each node.
+    Also replaces coordinators that are permanently lost. `auto` restores the default: 2, or one
+    coordinator per storage node if the cluster spans several machines.
     """
     try:
         count = size if size == "auto" else int(size)

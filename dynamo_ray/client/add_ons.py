@@ -1,6 +1,7 @@
 """Mixins that give the client classes the methods of add-ons, such as `shared_set`.
 
-An add-on states what it needs from the client as a Protocol, and gets it through `_raw`.
+Each add-on declares the client methods that it needs as a Protocol, and calls them on `_raw`, the
+view of the client that bypasses the codec.
 """
 
 from dynamo_ray.crdt.async_types import AsyncSharedValues
@@ -9,7 +10,7 @@ from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 class AsyncClientAddOns(AsyncSharedValues):
-    """Adds `shared_set` and the like to AsyncClient, and checks that no put overwrites one."""
+    """Adds shared sets, dicts and flags (CRDTs) to AsyncClient, and protects them from `put`."""
 
 
 class ClientAddOns(SharedValues):

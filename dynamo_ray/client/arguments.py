@@ -313,7 +313,7 @@ def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
 
 
 def closing_s_of(wait_s: float) -> float:
-    """Convert the `wait_s` argument of `close` to seconds that are valid as a lock's time-out."""
+    """Return the `wait_s` argument of `close` as a float, clamped to 0 to MAX_CLOSING_S seconds."""
     return min(max(0.0, seconds_of("wait_s", wait_s)), MAX_CLOSING_S)
 
 

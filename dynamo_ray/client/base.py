@@ -143,7 +143,10 @@ class BaseClient:
         budget: TimeBudget,
         sent: asyncio.Future[bytes] | None = None,
     ) -> Written:
-        """Send an update's put, and retry time-outs. `sent` is a first attempt in flight."""
+        """Send the put of an `update`, retrying after time-outs, and return a Written.
+
+        If the first attempt is already in flight, `sent` is its future.
+        """
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
             if budget.is_exhausted and unknown is not None:
@@ -182,7 +185,7 @@ class BaseClient:
         return options, overall_s, traffic.patience_s(timeout_s)
 
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
-        """Acquire the lock under which this process reads and then writes `key`."""
+        """Acquire and return the lock that serializes this process's updates of `key`."""
         lock = self._new_lock(key)
         if not lock.try_take():
             with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:

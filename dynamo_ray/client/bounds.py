@@ -52,7 +52,7 @@ def bounded(given: Iterable[T]) -> Iterator[T]:
 def read_distinct(
     given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], list[Any]] = list
 ) -> dict[Any, None]:
-    """Return the distinct items, as a dict's keys. Each chunk passes through `checked` first."""
+    """Return the distinct items of `given` as dict keys. `checked` validates them in chunks."""
     if isinstance(given, _IN_MEMORY):
         return dict.fromkeys(checked(list(given)))
     if isinstance(given, range):
@@ -63,9 +63,10 @@ def read_distinct(
 
 
 class _Distinct:
-    """Collects distinct items. While duplicates are rare, it only estimates the count, by sampling.
+    """Collects distinct items. While a sample shows few duplicates, `len` is only an estimate.
 
-    Filling a dict of millions takes several times as long as reading them, and may be in vain.
+    Deduplication is deferred, because it takes several times as long as reading millions of items,
+    and is wasted if the input turns out to be too large for memory.
     """
 
     def __init__(self) -> None:
@@ -96,7 +97,7 @@ class _Distinct:
 def read_dict(
     given: Any, item_bytes: int, check: Callable[[Sized], object] = len
 ) -> dict[Any, Any]:
-    """Return `dict(given)`, for a mapping or pairs. `check` can reject a partial result."""
+    """Return `dict(given)` if it fits in memory. `check` validates the dict after each chunk."""
     held: dict[Any, Any] = {}
 
     def add(chunk: Any) -> None:
@@ -145,8 +146,8 @@ def read_into(
 ) -> None:
     """Pass `given` to `add` in chunks. Raises BadRequestError if the items cannot fit in memory.
 
-    `add` stores items in `held`. Each is assumed to take `item_bytes`, plus its share of what
-    `kept_bytes` returns for the chunk.
+    `add` stores items in `held`. Memory use is estimated as `item_bytes` per stored item, plus the
+    average size of an item's data, `kept_bytes(chunk) / len(chunk)`.
     """
     items, step, size, limit = iter(given), 16, 0, 0
     try:

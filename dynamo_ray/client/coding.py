@@ -48,7 +48,7 @@ class Coding:
 
     @property
     def decode_row(self) -> Callable[[tuple[bytes, Read]], Any] | None:
-        """The function that decodes a row of a scan, if one is needed."""
+        """The function that decodes a scan's (key, read result) pair, or None without a codec."""
         return self.codec and (lambda row: (row[0], self.result(*row)))
 
     def outcomes(self, *results: Any) -> dict[Key, Any]:

@@ -9,7 +9,7 @@ Class = TypeVar("Class", bound=type[Any])
 
 
 def with_old_names(*names: str) -> Callable[[Class], Class]:
-    """Return a class decorator that makes each `name` an alias of `_name`, hidden from `dir`."""
+    """Return a class decorator that aliases each method `_name` as `name`, hidden from `dir`."""
 
     def _listed(self: object) -> set[str]:
         return set(object.__dir__(self)).difference(names)

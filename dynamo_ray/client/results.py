@@ -77,7 +77,7 @@ class ExactWritten(NamedTuple):
 
 
 class PyFoundBase:
-    """The pure-Python base class of `Found`, used in place of native/client/results.c."""
+    """The pure-Python base class of `Found`, used when the C version (results.c) is unavailable."""
 
     __slots__ = ("_mac", "_resolver", "_state", "degraded")
 
@@ -224,7 +224,7 @@ def _siblings_in(state: bytes | None) -> tuple[Sibling[Any], ...]:
 
 
 def state_of(found: Found) -> State:
-    """Return the clock and the versions that a get has read."""
+    """Decode and return the key's stored state (causal clock and siblings) from a get's result."""
     return decode(found._state or EMPTY_CLOCK)
 
 

@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """An update's lock on a key. It may be ended at any time, even before it is acquired."""
+    """The in-process lock of one `update` on a key. `end` is safe even before it is acquired."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 
@@ -34,7 +34,7 @@ class UpdateLock:
         self.taken_at = runtime.monotonic()
 
     def try_take(self) -> bool:
-        """Take the lock if nobody holds it or waits for it, and return whether that was so."""
+        """Acquire the lock unless another update holds or awaits it. Return True on success."""
         return self._turns.try_take(self)
 
     async def take(self, timeout_s: float | None) -> None:
@@ -69,7 +69,7 @@ class SyncUpdateLock:
         self._has_exited = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateLock, T]]], *args: Any) -> T:
-        """Run the coroutine function `begin`, which locks and reads a key; return what it read.
+        """Await `begin(*args)`, which locks and reads a key, and return the result of the read.
 
         The key stays locked against other updates until this object's `with` block exits.
         """
@@ -88,7 +88,7 @@ class SyncUpdateLock:
 
 
 class UpdateQueue:
-    """The locks of all keys, and the updates that wait for them, in order of arrival."""
+    """The per-key locks of `update` calls, each with a FIFO queue of the waiting calls."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -123,7 +123,7 @@ class UpdateQueue:
                 self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
 
     def _grant(self, key: bytes) -> None:
-        """Give a free lock to the first waiting update, and make it expire if others still wait."""
+        """Give the key's lock, if free, to the first waiter. If waiters remain, set its expiry."""
         if (expiry := self._expiries.pop(key, None)) is not None:
             expiry.cancel()
         waiting = self._waiting.get(key)

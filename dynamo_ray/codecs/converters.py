@@ -29,14 +29,14 @@ def wrong_type(expected: str, value: Any) -> MismatchError:
 
 
 class Converter:
-    """The base class, and the converter of `Any`, which accepts every value unchanged."""
+    """The base class of converters. It passes values through unchanged, as needed for `Any`."""
 
     def convert(self, value: Any, storing: bool) -> Any:
-        """Return the stored form of `value` if `storing`, else the program's form."""
+        """Convert `value` to its stored form if `storing`, or else back to the annotated type."""
         return value
 
     def convert_part(self, value: Any, storing: bool, step: str, key: Any) -> Any:
-        """Convert a part of a value, and add `step.format(key)` to the path of an error."""
+        """Convert a field or item. A MismatchError gets its location, `step.format(key)`, added."""
         try:
             return self.convert(value, storing)
         except MismatchError as error:

@@ -30,7 +30,7 @@ _HEADER = struct.Struct("<4sBI")
 
 
 class Tag(IntEnum):
-    """The msgpack extension codes of the types that msgpack lacks. The numbers are stored."""
+    """The msgpack extension codes for types that msgpack lacks. They are part of stored data."""
 
     TUPLE = 1
     SET = 2
@@ -120,7 +120,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
 
 
 class _Tagged(tuple[Any, ...]):
-    """An encoded (type tag, *fields). Compared by identity, so distinct dict keys stay distinct."""
+    """A value encoded as (type tag, *fields). Compared by identity, so dict keys never collide."""
 
     __hash__ = object.__hash__
     __eq__ = object.__eq__
@@ -170,7 +170,7 @@ def decode(data: bytes) -> Any:
 
 
 class _Reader:
-    """Decodes the document and the buffers of one value."""
+    """Decodes a value of the "objects" codec: a msgpack document, then array and table buffers."""
 
     def __init__(self, body: memoryview) -> None:
         self._rest = body

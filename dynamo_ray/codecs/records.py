@@ -1,7 +1,7 @@
 """Converters of types with named fields, which are all stored as dicts.
 
-A stored field that the type lacks is kept or refused. If it were dropped, an old program that
-updates a value would erase what a newer program wrote.
+A stored field that the type does not declare is preserved or raises an error. If it were dropped,
+an old program that updates a value would erase what a newer program wrote.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class _Metadata:
         return int(struct.unpack_from(layout, self._data, position)[0])
 
     def _position(self, table: int, field: int) -> int:
-        """Return the position of a field, or 0 if it is absent."""
+        """Return the byte offset of a FlatBuffer table's field, or 0 if the field is absent."""
         vtable, entry = table - self._number("<i", table), 4 + 2 * field
         offset = self._number("<H", vtable + entry) if entry < self._number("<H", vtable) else 0
         return offset and table + offset

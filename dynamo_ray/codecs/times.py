@@ -42,7 +42,7 @@ def _from_zone(zone: Any) -> Any:
 
 
 def to_zone(field: Any) -> tzinfo | None:
-    """Return the zone that a stored field describes."""
+    """Decode a stored time zone, which is an IANA name, an [offset, name] pair or None."""
     match field:
         case None:
             return None

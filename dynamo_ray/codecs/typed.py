@@ -1,4 +1,4 @@
-"""Codecs by type: builds the converter for a type from its annotations."""
+"""Builds a codec for a Python type, such as a dataclass, from the type's annotations."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Stores each dataset's column types in one linearizable key, named after its key prefix.
+"""Stores each dataset's column types in one linearizable key, named after the dataset's key prefix.
 
-The rows themselves hold no types, so that they are the same as those that `load` writes.
+The stored rows hold no types, so `write_dataset` and the `load` command write identical rows.
 """
 
 from __future__ import annotations

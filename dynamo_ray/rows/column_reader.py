@@ -48,7 +48,7 @@ class UnknownZoneError(ValueError):
 
 
 class Leaf(NamedTuple):
-    """The Parquet types of a primitive column, which may be nested in a struct, list or map."""
+    """The physical, logical and writer-declared types of a Parquet leaf (primitive) column."""
 
     physical: str
     logical: str

@@ -123,7 +123,7 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    Raises WrongTypeError if JSON would not tell which of two types a value had.
+    With `is_json`, raises WrongTypeError if a column has two types that JSON cannot tell apart.
     """
     both = dict(old)
     for name, kind in new.items():

@@ -15,7 +15,8 @@ from dynamo_ray.errors import WrongTypeError
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
     """Return a function that encodes a row or a cell with a codec.
 
-    If the codec is a class, a dict first becomes an instance. The class may lack the `key` columns.
+    If the codec `given` is a class, a row (a dict) is first converted to an instance of that class.
+    Any `key` columns that the class does not declare are left out.
     """
     found, converter = codec(given), _converter(given)
     if converter is None:

@@ -26,7 +26,7 @@ NULL_KEY = "drop the row, or set its key"
 
 
 def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
-    """Return the columns that hold the fields of a key, which may be paths such as `user.id`."""
+    """Return the top-level column of each field in `key`, such as `user` for the path `user.id`."""
     heads = (one.partition(".")[0] for one in key)
     return [
         h if one not in names and h in names else one for one, h in zip(key, heads, strict=True)

@@ -48,7 +48,7 @@ class User(Protocol):
         """Close this client's connections immediately, because the event loop is shutting down."""
 
     def on_idle(self) -> None:
-        """Called in the event loop when this client's call has ended and no other is running."""
+        """React to the end of this client's call, if no other call is running. Runs in the loop."""
 
 
 class Call:
@@ -147,7 +147,7 @@ class BackgroundLoop:
         return call.result()
 
     def finish(self, work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
-        """Run a coroutine that closes a client. If that ends the loop, wait for its thread."""
+        """Run `work`, which closes a client. If the event loop then stops, join its thread."""
         closing = self.begin(work)
         if not self.in_own_thread and closing.wait(timeout_s):
             self.join()
@@ -161,7 +161,7 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Track a running operation as a call of the client `user`. Runs in the event loop.
+        """Return a Call that tracks the pending `future` for the client `user`. Runs in the loop.
 
         With `resume`, the call awaits `resume(future)` instead of the future itself.
         """
@@ -227,9 +227,10 @@ class BackgroundLoop:
 
 
 class _PausingLoop(BackgroundLoop):
-    """A loop that runs only during calls, for a process that forks without Python's hooks.
+    """A background loop that pauses between client calls, for a process that uWSGI may fork.
 
-    After such a fork, the child hangs if another thread held the GIL or was waiting for it.
+    Such a fork skips Python's fork hooks, so the child hangs if another thread held the GIL or was
+    waiting for it.
     """
 
     def __init__(self, process: _Process, coordinates: bool) -> None:
@@ -311,9 +312,9 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
 
 
 def detach_call() -> None:
-    """Stop counting the running task as a call in flight, because it may wait for a long time.
+    """Exclude the current task, which may wait for long, from the client's calls in flight.
 
-    It then neither keeps other threads off the fast path, nor delays the closing of its client.
+    Otherwise the task would delay `close`, and keep other threads from sending requests directly.
     """
     for background in tuple(_here().loops):
         if background.in_own_thread:

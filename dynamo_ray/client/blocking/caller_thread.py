@@ -1,7 +1,7 @@
-"""Runs a call of several requests, such as `update`, in the thread of a blocking caller.
+"""Runs a multi-request call of the blocking client, such as `update`, in the caller's thread.
 
-The call's code is AsyncClient's. Only its steps are replaced: they block instead of suspending, so
-each request can take the blocking client's fast path (direct.py).
+AsyncClient's coroutine is reused, with request methods that block instead of suspending, so each
+request can take the blocking client's fast path (direct.py).
 """
 
 from __future__ import annotations

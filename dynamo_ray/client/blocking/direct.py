@@ -98,9 +98,9 @@ class DirectCalls:
     def write(
         self, row: Row, options: BatchOptions, resume: Resume | None = None
     ) -> Written | None:
-        """Send a put or delete whose arguments have been checked.
+        """Send a validated put or delete from this thread. Return Written, or None if not sent.
 
-        If the write falls back to the event loop, `resume(future)` runs there to get its context.
+        If the event loop takes over the write, it awaits `resume(future)` for the causal context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))
@@ -136,7 +136,7 @@ class DirectCalls:
 
 
 class _Waiter:
-    """Passes an operation that the event loop has taken over to the thread that waits for it."""
+    """Lets a blocking caller wait for its operation after the event loop has taken it over."""
 
     def __init__(self, background: BackgroundLoop, user: User) -> None:
         self.resume: Resume | None = None
@@ -145,7 +145,7 @@ class _Waiter:
         self._user = user
 
     def __call__(self) -> asyncio.Future[Any]:
-        """Return the future for the operation's result. Runs in the event loop."""
+        """Create the future for an operation that the event loop takes over. Runs in that loop."""
         future = self._background.loop.create_future()
         self._adopted.put(self._background.adopt(future, self._user, self.resume))
         return future

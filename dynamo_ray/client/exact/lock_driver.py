@@ -1,6 +1,7 @@
 """Acquires, renews and releases a distributed lock (core/client/lock.py) in a separate task.
 
-Cancelling a caller therefore never interrupts a write, whose outcome is needed to free the lock.
+Cancelling the caller therefore never interrupts a write to the lock's key. Without the outcome of
+that write, the lock could not be released.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class LockKeys(Protocol):
 
 
 class LockDriver:
-    """Acquires, renews and releases a lock once, in the client's loop. Any thread may query it."""
+    """Drives one use of a distributed lock in the client's event loop. Any thread may query it."""
 
     def __init__(self, key: bytes, value: bytes, terms: Terms) -> None:
         self.key = key
@@ -103,7 +104,7 @@ class LockDriver:
             raise machine.error or OperationTimeoutError(0, 0, False, late)
 
     async def release(self, exact: LockKeys) -> None:
-        """Free the lock, or end the wait for it. This goes on if the caller is cancelled."""
+        """Release the lock, or stop acquiring it. The release survives a cancelled caller."""
         if self.is_inherited:
             return
         self._give_up()
@@ -187,7 +188,7 @@ class LockDriver:
             waiting.cancel()
 
     async def _sleep(self, most_s: float | None, *tasks: asyncio.Task[Any]) -> None:
-        """Wait until the lock's state may have changed, or one of the tasks has ended."""
+        """Wait up to `most_s` until the lock's state may have changed, or one of `tasks` ends."""
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sleepers[woken] = None
         limit_s = None if most_s is None else max(MIN_TIMER_S, min(most_s, CLOCK_CHECK_S))

@@ -36,7 +36,7 @@ class _BaseLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is held. A local check, which turns False before the lease expires."""
+        """Whether the lock is held. Sends no request, and turns False before the lease expires."""
         return self._driver.is_held
 
     @property
@@ -50,7 +50,7 @@ class _BaseLock:
         return self._driver.machine.release_error
 
     def check(self) -> None:
-        """Raise LockLostError unless the lock is held. Call it before each outside effect."""
+        """Raise LockLostError unless the lock is held. Call this before each protected action."""
         if not self.is_held:
             outside = "it is used outside its `with` block or its process"
             raise self._driver.lost_error() or LockLostError(self._driver.key, outside)

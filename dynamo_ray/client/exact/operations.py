@@ -64,7 +64,7 @@ class ExactGets(GetOperations):
 
 
 class OpenIds:
-    """A context manager for new operation ids, which count as in flight until the block exits."""
+    """A context manager that allocates ids for exact writes, and marks them as finished on exit."""
 
     __slots__ = ("_client", "_ids")
 
@@ -80,7 +80,7 @@ class OpenIds:
 
 
 class ExactWrites(OperationKind):
-    """Sends writes to exact keys. A row has the fields of an ExactWrite, and then its id."""
+    """Sends writes to exact keys, each given as a tuple (*fields of ExactWrite, operation id)."""
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT

@@ -1,7 +1,7 @@
 """Performs the reads and long polls behind a session's `exact.wait` calls (core/client/waits.py).
 
-The polls use a connection of their own, because the others may be lent to threads that do not read
-them (single_requests.py). It is open only while the session waits, and for a short time after.
+The polls use a separate connection, because a blocking caller's thread may borrow the others and
+leave replies unread (single_requests.py). That connection closes shortly after the last wait ends.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """A client with `exact.wait` calls in progress, which end when it is closed."""
+    """The client that made an `exact.wait` call. The call ends once the client is `closed`."""
 
     closed: bool
 
@@ -110,7 +110,7 @@ class SessionWaits:
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Start the reads and polls that are due, and set the timer for the next ones."""
+        """Send the reads and long polls that are due for `exact.wait` calls; schedule the next."""
         self._is_scheduled = False
         if self._is_closed:
             return

@@ -1,4 +1,4 @@
-"""Sends a client's writes to exact keys, and repeats them as core/client/exact.py allows."""
+"""Sends a client's writes to exact keys, and retries them without applying any write twice."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
 
 
 class ExactWriter:
-    """The base of AsyncExactKeys, which sends writes whose arguments have been validated."""
+    """The base class of AsyncExactKeys. It sends and retries writes that are already validated."""
 
     def __init__(self, prepare: Prepare, coding: Coding = BYTES) -> None:
         self._prepare = prepare

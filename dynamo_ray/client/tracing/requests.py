@@ -110,7 +110,7 @@ class _RecordingSession:
 
 @dataclass(eq=False)
 class _Recorder:
-    """Takes the place of the session for one request, and records the request's attempts."""
+    """A proxy of the Session for one traced request, which records each attempt to send it."""
 
     session: Session
     message: Any

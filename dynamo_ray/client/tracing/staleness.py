@@ -138,7 +138,7 @@ class Staleness:
 
 
 class ProbedClient(Protocol):
-    """The part of AsyncClient that a measurement uses."""
+    """The methods of AsyncClient that `measure_staleness` needs."""
 
     @property
     def session(self) -> Session: ...

@@ -26,7 +26,7 @@ IsAwaited = Callable[[int], bool]
 
 
 class DefaultTimeout(float):
-    """Marks a time-out that the user did not choose, which follows the cluster's setting."""
+    """A default time-out in seconds. Unlike a user's time-out, it tracks the cluster's setting."""
 
 
 class BatchOptions(NamedTuple):
@@ -52,7 +52,7 @@ class BatchOptions(NamedTuple):
 class BatchSender(Protocol):
     @property
     def is_used(self) -> bool:
-        """True if operations outside this queue are in flight, so that more may follow soon."""
+        """True if the client has other operations in flight, so more may soon join this batch."""
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
         """Return (count, estimated bytes) of the queued operations that can be sent now.
@@ -77,7 +77,7 @@ class BatchSender(Protocol):
         """
 
     def begin_burst(self) -> None:
-        """Announce that several operations are about to be submitted, until `end_burst`."""
+        """Batch the operations that are submitted from now until `end_burst`."""
 
     def end_burst(self) -> None: ...
 

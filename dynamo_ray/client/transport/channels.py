@@ -118,7 +118,7 @@ class Channels:
         self.update()
 
     def update(self) -> None:
-        """Open the channels that the client should have now, and close the others."""
+        """Choose which coordinators to use, open channels to them, and close the other channels."""
         if self._opens is None or self._view is None:
             return
         near, far, extra = self._choose() if self.is_spread else Choice([*self._records], [], [])
@@ -171,12 +171,12 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Count operations; at a high rate, send each key to a coordinator near its data."""
+        """Record `count` operations. At a high rate, route each key to a machine that stores it."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
     async def reach(self, name: str) -> Channel | None:
-        """Return a channel to this coordinator, opening one for a while if necessary."""
+        """Return a channel to the coordinator `name`, opened temporarily if necessary, or None."""
         if self.is_spread:
             self._locality.on_needed(name, runtime.monotonic())
             if name not in self._open:
@@ -216,14 +216,17 @@ class Channels:
         return self._open.get(table[partition_of(key, len(table))]) if table else None
 
     def first_for(self, key: bytes) -> Channel | None:
-        """Return the channel that the fast path should use for `key`, if routing by key."""
+        """Return a healthy channel for `key`, preferably to an owner's machine, or else None.
+
+        Always returns None unless the client routes requests by key.
+        """
         best = self.for_key(key)
         if best is not None and (best in self._unhealthy or not best.connected):
             best = self.ordered((key,))[0]
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
-        """Return the channel that the fast path should use for the next request."""
+        """Return the channel for the next unbatched request; None if any channel is unhealthy."""
         for tier in () if self._unhealthy else (self._near, self._far):
             if channels := [channel for channel in tier if channel.connected]:
                 return self._by_load(channels, self._turn + 1)[0]

@@ -11,9 +11,9 @@ STALL_GRACE_S = 0.5
 
 
 class ExpiryTimer:
-    """Calls `expire` once, when the loop's time reaches `ends_at()`, which may move later.
+    """A one-shot timer that calls `expire` at the deadline `ends_at()`, which may be extended.
 
-    If the event loop was blocked, the call is put off, so that unread replies are handled first.
+    If the event loop was blocked, `expire` is delayed, so that unread replies are handled first.
     """
 
     def __init__(

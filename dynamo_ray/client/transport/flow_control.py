@@ -156,7 +156,7 @@ class FlowControl:
         return type(timeout_s) is DefaultTimeout or timeout_s == self.usual_s
 
     def current_s(self, timeout_s: float) -> float:
-        """Return `timeout_s`, or the cluster's current setting if it is the default."""
+        """Return `timeout_s` if the user chose it, else the cluster's current default time-out."""
         return self.usual_s if self._is_default(timeout_s) else timeout_s
 
     def began(self, weight: int, since: float) -> float:
@@ -241,7 +241,7 @@ class TrackedRequest:
         traffic.session.ask(self.message, left_s, self._on_reply)
 
     def resume(self, channel: Channel) -> Request:
-        """Take over the request, which the fast path has sent on `channel` at time `since`."""
+        """Add flow control and failover to a request that C code has already sent on `channel`."""
         traffic = self.traffic
         now = traffic.began(self.weight, self.since)
         self._sent_at = sent_at = self.since

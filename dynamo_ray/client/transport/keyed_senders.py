@@ -1,8 +1,8 @@
-"""The fast path of a client that routes by key: a pipelined sender for each coordinator.
+"""The fast path of a client that sends each key to a coordinator on a machine that stores the key.
 
-Routing divides a client's concurrent operations among many coordinators, so batches would hold one
-or two keys and cost more than they save. Operations are therefore sent one by one from C, also
-while others are in flight, until one coordinator has enough of them for batches.
+Such routing spreads concurrent operations over many coordinators, so batches would hold one or two
+keys and cost more than they save. The C extension therefore pipelines single operations, with one
+sender per coordinator, until a coordinator has enough operations in flight for batching.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_VALUE_BYTES = 16 * 1024  # larger values need the slow path's flow control
 
 
 class KeyedSenders:
-    """Chooses the sender for each key. `open_sender` prepares a channel's sender for use."""
+    """Routes each key to a coordinator's C request sender, prepared by `open_sender(channel)`."""
 
     def __init__(self, traffic: FlowControl, open_sender: Callable[[Channel | None], Any]) -> None:
         self._traffic = traffic
@@ -54,7 +54,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the sender for `key` if the calling thread may use its connection directly."""
+        """Return the C request sender for `key`, or None unless this thread may use its socket."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -62,7 +62,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the sender whose connection a blocking caller last failed to borrow, or None."""
+        """Return the C request sender for the last key that `lent_for` could not serve, or None."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

@@ -13,7 +13,7 @@ FIRST_ATTEMPTS = 3
 
 
 class Seeds:
-    """Connects to a few random addresses of members, and to more for as long as none answers."""
+    """Connects to a few random seed addresses, and to more of them until a member answers."""
 
     def __init__(self, peer_at: Callable[[Address], Peer]) -> None:
         self.peers: list[Peer] = []

@@ -293,7 +293,10 @@ class Session:
         return source is not None
 
     async def _ask_for_view(self, channels: Sequence[Channel]) -> Channel | None:
-        """Return the first of `channels` that answers, after a short wait for a connection."""
+        """Ask `channels` for the membership, waiting briefly for those that are still connecting.
+
+        Returns the first channel that answers, or None.
+        """
         self._connected.clear()
         if source := await self._ask_connected(channels):
             return source

@@ -62,7 +62,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Allow blocking callers to use the idle connection in their own threads, on request."""
+        """Lend an idle connection to blocking callers, if one asked to do I/O in its own thread."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
@@ -129,7 +129,7 @@ class SingleRequests:
             self._traffic.single_sender = self.sender
 
     def _open_sender(self, channel: Channel | None) -> Any:
-        """Return the channel's C sender, with updated time-outs, or None if it is unavailable."""
+        """Return the C object that sends requests on `channel`, with current time-outs, or None."""
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None
