@@ -78,11 +78,11 @@ class AsyncSharedSet(_AsyncShared):
             yield item
 
     async def add(self, item: Any) -> None:
-        """Add an item. This does not depend on a read."""
+        """Add an item. This needs no read quorum, unless the set was opened with `ttl_s`."""
         await self.update((item,))
 
     async def update(self, *iterables: Iterable[Any]) -> None:
-        """Add the items of all iterables. This does not depend on a read."""
+        """Add the items of all iterables. Without `ttl_s`, this needs no read quorum."""
         await self._key.apply(entries.add_items(checked_items(*iterables), self._field))
 
     async def discard(self, item: Any) -> None:
@@ -183,7 +183,7 @@ class AsyncSharedFlag(_AsyncShared):
         return entries.FLAG in (await self._key.read()).entries()
 
     async def set(self) -> None:
-        """Set the flag. This does not depend on a read."""
+        """Set the flag. This needs no read quorum, unless the flag was opened with `ttl_s`."""
         await self._key.apply(entries.SET_FLAG)
 
     async def clear(self) -> None:

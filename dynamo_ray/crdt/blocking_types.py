@@ -135,7 +135,7 @@ class SharedSet(_Shared, MutableSet[Any]):
         return set(self.read())
 
     def add(self, value: Any) -> None:
-        """Add an item. This does not depend on a read."""
+        """Add an item. This needs no read quorum, unless the set was opened with `ttl_s`."""
         self._call("add", value)
 
     def discard(self, value: Any) -> None:

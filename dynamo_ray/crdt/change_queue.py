@@ -132,7 +132,7 @@ class ChangeQueue:
         self._finish(changes[0])
 
     async def _run(self, changes: list[QueuedChange]) -> None:
-        """Write the changes whose callers still wait as one batch, and give each its result."""
+        """Write queued changes as one batch, skipping abandoned ones, and resolve their futures."""
         now = runtime.monotonic()
         for change in changes:
             if now >= change.deadline:

@@ -37,7 +37,7 @@ def checked_items(*iterables: Iterable[Any]) -> list[Item]:
 
 
 def read_fields(given: Any) -> dict[Any, Any]:
-    """Return `dict(given)`, unless it has more fields than one call can assign."""
+    """Return `dict(given)`. Raises BadRequestError if there are too many fields for one write."""
     return read_dict(given, MEMBER_BYTES, _check_count)
 
 

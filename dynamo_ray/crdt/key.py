@@ -8,8 +8,8 @@ A change that compacts a large value also puts a compaction notice and gets agai
 (crdt/logic/policy.py). A change of a value with a lifetime always compacts it, or waits until
 another client has.
 
-Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
-the put's own dot. It is therefore harmless if such a put is minted twice.
+A reservation is a put without content that obtains ids for new entries. Every other put carries a
+CRDT state that does not depend on the put's dot, so a retry stored under a second dot is harmless.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class CrdtKey(NamedTuple):
         return await self.client._changes.apply(self, edit, size if edit.adds else 0)
 
     async def write(self, edit: Edit, budget: TimeBudget) -> Collection[Entry]:
-        """Send an edit's requests now, bypassing the queue. Return the entries that it removed."""
+        """Write an edit now, bypassing the client's change queue. Return the removed entries."""
         return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
@@ -127,7 +127,7 @@ class CrdtKey(NamedTuple):
 
 
 class _Change:
-    """The requests of one edit, including its retries when the key has too many siblings."""
+    """Sends the gets and puts for one edit, and retries if the key has too many siblings."""
 
     def __init__(self, target: CrdtKey, edit: Edit, budget: TimeBudget) -> None:
         self._client, self._key, self._kind, self._ttl_s = target
@@ -218,7 +218,10 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return this change's additions as a CRDT state, with its own notices marked as seen."""
+        """Return a CRDT state with this change's additions.
+
+        The causal context also covers the puts with which this change announced a compaction.
+        """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
@@ -296,7 +299,7 @@ class _Change:
         ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
 
     async def _renew_together(self, first: Found) -> Collection[Entry]:
-        """Change a large value with a TTL. One of the concurrent writers renews the TTL for all."""
+        """Change a large value whose TTL one concurrent writer renews. Return removed entries."""
         self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
         if may_compact:
@@ -321,7 +324,10 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client to compact `change`. Return the last read if none does."""
+        """Wait for another client to merge `change` into the value, renewing the TTL.
+
+        Returns None once that has happened, or the latest read if this client must compact instead.
+        """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
         ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
@@ -361,7 +367,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Replace the siblings by their merge with `change`, and tell the waiting clients."""
+        """Replace the siblings by their merge with `change`; notify clients awaiting that merge."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -400,7 +406,7 @@ class _Change:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Give another client time to compact the value. Return the last read if none has."""
+        """Wait for another client's compaction. Return None on progress, else the latest read."""
         found = await self._get()
         state = state_of(found)
         notice = policy.first_notice(state)

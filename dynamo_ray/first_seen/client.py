@@ -1,6 +1,6 @@
 """The client's side of `exact.first_seen` and `exact.forget_seen` (first_seen/logic/).
 
-A call hashes its keys, and adds them at a coordinator in the name of its caller.
+A call hashes its keys, and sends the digests to a coordinator with an id that identifies the call.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ FORGOTTEN_CALLS = (
 
 
 class PreparedCall(NamedTuple):
-    """The arguments of a call, prepared in the caller's thread, which knows the Ray task."""
+    """A `first_seen` call's arguments, built in the caller's thread to identify the Ray task."""
 
     name: bytes
     digests: list[bytes]
@@ -173,7 +173,7 @@ def _signature(call: PreparedCall) -> object:
 
 
 class SeenSet:
-    """The requests of one call on a named set. `budget` is the call's overall time limit."""
+    """Sends the requests of one client call on a `first_seen` set, within the time `budget`."""
 
     def __init__(
         self, exact: RawExactKeys, session: Session, name: bytes, budget: TimeBudget

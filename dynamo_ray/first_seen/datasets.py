@@ -2,9 +2,9 @@
 
     one row per key in each batch ─► shuffle: one row per key ─► materialize ─► add the keys
 
-All tasks add keys in the name of the one call of `drop_seen`. The answer for a key therefore never
-changes, whichever task asks, and in whatever batch. That cannot tell two rows of one key apart, so
-the shuffle comes first. Its result is kept, so that no pass adds a key that the next one lacks.
+All tasks add keys under one call id, so whether a key counts as new is the same for every task and
+batch. Two rows with one key would then both be kept, so the shuffle comes first. The shuffled data
+is materialized, so that no pass over the dataset adds a key that the next pass lacks.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def drop_seen(
 
 
 def hashed_rows(rows: pa.Table, column: str, groups: int) -> pa.Table:
-    """Add the digest and the group of each row's key, and keep one row per key."""
+    """Return one row per key, with added columns for the key's digest and shuffle group."""
     if problem := missing_column("block", rows.column_names, [column]):
         raise BadRequestError(problem)
     digests = digests_of(rows[column])

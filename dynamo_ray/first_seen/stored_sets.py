@@ -79,8 +79,8 @@ class StoredSet:
     async def accept_rollback(self, id_: ExactFound) -> bool:
         """Reset the log's checksum if a restore has truncated the log. Return True if so.
 
-        A backup is no snapshot, so it can hold a checksum record without the segments just before
-        it. Only a restore and `accept-loss` make the id's version jump.
+        A backup is not atomic, so it can hold a checksum without the last segments covered. A
+        restore shows as a jump in `id_.version`, which otherwise only `accept-loss` causes.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)

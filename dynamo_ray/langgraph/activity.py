@@ -128,7 +128,7 @@ class Activity:
 
 
 async def _sleep_on_loop(seconds: float) -> None:
-    """Sleep, and let LangGraph's tasks proceed even if the event loop was blocked meanwhile."""
+    """Sleep, then yield repeatedly, so that LangGraph's tasks run even if the loop was blocked."""
     await asyncio.sleep(seconds)
     for _ in range(GAP_ITERATIONS):
         await asyncio.sleep(0)

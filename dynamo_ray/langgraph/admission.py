@@ -49,7 +49,7 @@ class Refusal(Enum):
 
 
 class Position(NamedTuple):
-    """The fields of a thread by which a run detects other writers. Pruning leaves them equal."""
+    """The head-record fields that a run compares to detect other writers. Pruning changes none."""
 
     value_area: str
     epoch: int
@@ -105,7 +105,7 @@ def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
 
 
 def end_epoch(head: Head) -> Head:
-    """Return a head record that fences off the current writer and all runs that have read it."""
+    """Return a head record that fences off the writer and all runs that have read the thread."""
     ended = head.ended
     if head.writer and head.has_large_values:
         ended = (*ended, (head.epoch, head.value_count))
@@ -126,7 +126,7 @@ def effective_writes(writes: Iterable[Write]) -> list[Write]:
 
 
 def stored_answer(writes: Iterable[Write]) -> Write | None:
-    """Return the answer that a caller has given to a checkpoint's interrupt, if there is one."""
+    """Return the pending write that holds the caller's `Command(resume=...)` value, or None."""
     return next((one for one in writes if one.channel == RESUME and one.task_id == NULL_TASK), None)
 
 
@@ -155,5 +155,5 @@ def last_stop(writes: Iterable[Write]) -> int:
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether a later run raised a new interrupt, which this resume value was not for."""
+    """Return whether a later run has raised an interrupt since the resume value `answer`."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

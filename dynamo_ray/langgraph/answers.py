@@ -1,9 +1,9 @@
-"""Keeps a run from mixing its own answer to an interrupt with that of an unfinished run.
+"""Keeps a run from mixing its resume value for an interrupt with that of an unfinished run.
 
-A new answer replaces the old one, whose run is then refused if it is still alive. That leaves two
-ways to mix them. LangGraph stores a plain answer before the node uses it, and gives it to the first
-interrupt that has no other: after an answer by id, the node's next interrupt would get the old one.
-And steps that the other run has stored since its answer would be continued under the new one.
+A new value replaces the old one, and the old run, if alive, is then refused. Two risks remain.
+First, LangGraph stores a value given without an interrupt id before using it, and passes it to the
+first interrupt that has no value. After a resume by id, the node's next interrupt would thus get
+the old value. Second, steps stored under the old value would be continued under the new one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 class OpenAnswer:
     """An interrupt's resume value, stored by another run that had not finished using it.
 
-    It `is_binding` if that run has stored work that rests on it, and may still be alive.
+    `is_binding` means that the other run may be alive and has stored work based on the value.
     """
 
     def __init__(

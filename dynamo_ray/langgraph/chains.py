@@ -21,7 +21,7 @@ NODE_TAG, NAMESPACE, PATH = "graph:step:", "langgraph_checkpoint_ns", "langgraph
 
 @dataclass(eq=False)
 class Chain:
-    """One call of a runnable."""
+    """One execution of a LangChain runnable, such as a graph or one of its nodes."""
 
     graph: Chain | None = None  # if it is a node, or a task of the functional API
     namespace: str | None = None  # likewise
@@ -76,7 +76,7 @@ def running_nodes() -> list[Chain]:
 
 
 def starting_graph() -> Chain:
-    """Return the graph that is making its first call of a checkpointer."""
+    """Return the calling graph's Chain, creating one if needed, on its first checkpointer call."""
     graph = _started.get()
     if graph is None or graph.is_graph or not graph.is_running:
         _started.set(graph := Chain(is_unreported=True))

@@ -173,9 +173,9 @@ class ExactConnection(ABC):
 
     @abstractmethod
     async def arun(self, work: Work[T], is_slow: bool = False) -> T:
-        """Run `work` for an asynchronous caller. It finishes even if the caller is cancelled.
+        """Run `work` to completion for an asynchronous caller, even if the caller is cancelled.
 
-        Work that `is_slow` may wait for other callers, so it must not use up their threads.
+        `is_slow` marks work that may wait for other callers, so must not fill their thread pool.
         """
 
     @abstractmethod

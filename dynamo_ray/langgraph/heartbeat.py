@@ -1,7 +1,7 @@
-"""Tells other processes that a run is still working on its answer to an interrupt.
+"""Heartbeats that tell other processes that a run which resumed an interrupt is still alive.
 
-A different answer must wait for that run, but not for one that was cancelled or has died. A run
-that is wrongly taken for dead is refused at its next write, so safety does not depend on timing.
+A resume with a different value must wait for that run, unless the run was cancelled or has died. A
+run wrongly taken for dead is refused at its next write, so safety does not depend on timing.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def loads(packed: bytes) -> Any:
 
 
 def _extension(value: Any) -> Any:
-    """Convert what MessagePack lacks, and what LangGraph's serializer would change or refuse."""
+    """Make a value packable. Bypasses LangGraph's serializer for types it alters or refuses."""
     for code, kind in COLLECTIONS.items():
         if type(value) is kind:
             return msgpack.ExtType(code, dumps(list(value)))

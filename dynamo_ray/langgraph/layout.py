@@ -20,7 +20,8 @@ LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 class Page(NamedTuple):
     """The metadata in the key of a page, which is a batch of one namespace's older checkpoints.
 
-    Keys sort newest first. Each also bounds all earlier pages, so a reader can stop listing early.
+    Keys sort newest first. Each key also holds the highest checkpoint id and entry number up to its
+    page, so a reader can stop listing early.
     """
 
     key: bytes
@@ -48,7 +49,7 @@ class ThreadKeys:
         return key.removeprefix(self.data).partition(b"/")[0].decode()
 
     def renewal(self, area: str) -> bytes:
-        """Return the key whose expiry says that the thread's data must be renewed."""
+        """Return the marker key that expires when the thread's data keys need their TTL renewed."""
         return b"%b%b/renewed" % (self.data, area.encode())
 
     def pages(self, area: str, namespace: str | None = None) -> bytes:
@@ -57,7 +58,7 @@ class ThreadKeys:
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the key for a batch of older checkpoints. `so_far` covers it and earlier ones."""
+        """Return the key for a page of old checkpoints. `so_far` sums up this and earlier pages."""
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
         )

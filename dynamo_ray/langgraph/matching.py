@@ -23,7 +23,7 @@ WILDCARD = "*"
 
 
 def check_filter(fields: dict[Any, Any]) -> None:
-    """Reject unknown operators, even if no item would reach them."""
+    """Raise BadRequestError if a search filter has an unknown operator at any depth."""
     for wanted in fields.values():
         if not isinstance(wanted, dict):
             continue

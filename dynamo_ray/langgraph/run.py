@@ -111,7 +111,7 @@ class GraphRun:
         return self._graph is not None and self._graph.is_running and self._failure is None
 
     def knows_to_be_over(self, run_id: str) -> bool:
-        """Return whether another run has certainly ended, or was abandoned for this one."""
+        """Return whether the run `run_id` has surely ended, or was abandoned for this run."""
         if not _is_local(run_id):
             return not run_id  # a turn has ended it
         other = _graph_runs.get(run_id)
@@ -122,7 +122,10 @@ class GraphRun:
         return is_done or driver in (None, self._driver()) or run_id == self._predecessor
 
     def has_seen(self, namespace: str, checkpoint_id: str | None) -> bool:
-        """Return whether the run read or put the checkpoint, or (for None) read and found none."""
+        """Return whether the run read or put the checkpoint.
+
+        If `checkpoint_id` is None, return whether the run read the namespace and found it empty.
+        """
         name = namespace, checkpoint_id
         return name in self._known or name in self._last_reads
 
@@ -181,7 +184,10 @@ class GraphRun:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Fail the run's later writes; for a resume conflict, only if the other run is alive."""
+        """Make the run's later writes fail with ThreadMovedOnError.
+
+        If another process's run resumed the interrupt first, they fail only if that run is alive.
+        """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
                 self._yields_to_rival = True
@@ -201,10 +207,10 @@ class GraphRun:
     async def add_writes(
         self, entry: WritesEntry, is_from_graph: bool, is_direct: bool, may_end_step: bool
     ) -> None:
-        """Commit a task's writes, or keep them until their checkpoint arrives.
+        """Commit a task's writes, or buffer them until LangGraph puts their checkpoint.
 
-        A graph may run ahead of its checkpoints. Writes are of no use without theirs, and would
-        be left behind if it were never stored.
+        A graph may run ahead of its checkpoints. Writes are useless without their checkpoint, and
+        would be orphaned if that checkpoint were never stored.
         """
         name = entry.namespace, entry.id
         with self._mutex:
@@ -249,7 +255,7 @@ class GraphRun:
             self._early.clear()
 
     async def _commit_queue(self) -> None:
-        """Commit the first entries of the queue."""
+        """Commit as many of the run's queued checkpoints and writes as fit in one commit."""
         if self._state is None:
             self._state = await self.thread.read()
         if self._yields_to_rival and not self._has_acquired:
@@ -279,7 +285,7 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Send heartbeats from the step after an answered interrupt to the next checkpoint."""
+        """Start heartbeats once a resumed run stores work; stop them at a root checkpoint."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -322,7 +328,7 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Clear the first entry's `is_unordered` flag if it is the thread's newest checkpoint."""
+        """Return `drafts`, with the first marked as in order if it is the newest checkpoint."""
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts
@@ -360,8 +366,8 @@ class GraphRun:
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
         """Return whether entries written outside a graph stay valid despite concurrent writes.
 
-        That holds for writes, for a fork of what was already old, and for a checkpoint that is put
-        again, unless another caller has put it again too.
+        That holds for task writes, for a fork of a checkpoint that was not the latest when read,
+        and for an overwrite of a checkpoint that no other caller has overwritten meanwhile.
         """
         for entry in drafts:
             if isinstance(entry, CheckpointEntry):

@@ -51,7 +51,7 @@ class Invocation:
 
 @dataclass
 class Read:
-    """A read outside any graph run. Copies of the context share it, and so can invalidate it."""
+    """A read outside a graph, kept for a later write. Any copy of the context can invalidate it."""
 
     run: GraphRun | None
 
@@ -60,7 +60,7 @@ _reads: ContextVar[tuple[Read, ...]] = ContextVar("dynamo_ray_reads", default=()
 
 
 class Runs:
-    """The runs of the invocations that are in progress."""
+    """Maps each checkpointer call to the GraphRun of the graph invocation that made the call."""
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()
@@ -72,11 +72,11 @@ class Runs:
         return Runs, ()
 
     def is_under_way(self, thread: Thread, configurable: Configurable) -> bool:
-        """Return whether the call comes from an invocation that has used the thread before."""
+        """Return whether the calling graph invocation has already used this LangGraph thread."""
         return self._known(thread, configurable) is not None
 
     def invocation(self, thread: Thread, config: RunnableConfig) -> Invocation | None:
-        """Return the invocation that makes a call, or None if the caller is no graph."""
+        """Return the graph invocation that `config` belongs to, or None outside a graph."""
         runtime: Any = config["configurable"].get(RUNTIME)
         if runtime is None:
             return None
@@ -98,9 +98,9 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the runs that may later write on the basis of this read, the likeliest first.
+        """Return the runs that may write based on this read of the thread, the likeliest first.
 
-        Call it in the caller's context, like the other methods.
+        Like the other methods, this must run in the `contextvars` context of the saver's caller.
         """
         if invocation := self.invocation(thread, config):
             return [invocation.run]
@@ -167,7 +167,7 @@ class Runs:
             return self._by_control.get((id(control), thread.id))
 
     def _calling_node(self, thread: Thread) -> tuple[Chain, Invocation] | tuple[None, None]:
-        """Return the running node within which the caller runs, and its graph on this thread."""
+        """Return the enclosing graph node that uses `thread` and its invocation, or two Nones."""
         with self._mutex:
             for node in running_nodes():
                 if invocation := self._by_graph.get((id(node.graph), thread.id)):
@@ -176,7 +176,7 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Discard the caller's remembered read of the thread, which its new call makes outdated."""
+    """Forget this context's last read of the thread, so that no later write is based on it."""
     if read := _read_of(thread):
         read.run = None
 

@@ -142,7 +142,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Hide another run's stale resume value, or track one still in use to detect conflicts."""
+        """Drop a stale resume value from `found`, or have `run` watch a live one for conflicts."""
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:

@@ -52,7 +52,7 @@ class Turn:
         return not self._is_over and self._lock.is_held
 
     def check(self) -> None:
-        """Raise TurnLostError unless the lease is in force. Call it before an outside effect."""
+        """Raise TurnLostError unless the lease is held. Call this before external side effects."""
         if not self.is_held:
             raise self.lost()
 

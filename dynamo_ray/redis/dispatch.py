@@ -23,7 +23,7 @@ STEP, PLAN = Role.STEP, Role.PLAN
 
 
 class Dispatcher(Session):
-    """A session that can run commands. The commands themselves see only the Session."""
+    """A Redis client's Session, extended to validate commands and to start or queue them."""
 
     def may_overlap(self, words: Words) -> bool:
         """Return whether a command may begin while earlier commands on keys are in flight."""

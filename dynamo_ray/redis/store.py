@@ -44,7 +44,7 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 
 def report_bug(error: Exception, where: str = "in a Redis command") -> None:
-    """Log an unexpected error. A failed assertion of the core also stops the coordinator."""
+    """Log an unexpected error. An AssertionError also goes to the server's fail-stop handler."""
     _log.error("unexpected error %s", where, exc_info=error)
     if isinstance(error, AssertionError):  # server/fail_stop.py has set the loop's handler
         asyncio.get_running_loop().call_exception_handler({"message": where, "exception": error})
@@ -117,7 +117,7 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """Return whether any reply is a cluster error that came only after a long wait."""
+        """Return whether a reply is a ClusterError and LATE_SHARE of the time-out has passed."""
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 

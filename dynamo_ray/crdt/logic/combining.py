@@ -10,7 +10,7 @@ from dynamo_ray.crdt.logic.value import Entry
 
 
 class Combination:
-    """Several edits merged into one `edit`, which can attribute each removal to its original."""
+    """Several edits merged into one `edit`. Tracks which original edit removes which entry."""
 
     def __init__(self, edits: Sequence[Edit]) -> None:
         self._edits = edits

@@ -1,7 +1,7 @@
 """Compaction: merges all siblings of a shared value into one state that can replace them.
 
-A compaction also keeps the state small. It closes the gaps between the names that it has seen,
-forgets writer ids that no longer matter, and thins out repeated additions of the same entry.
+A compaction also keeps the state small. It closes gaps between the id ranges of the causal context,
+forgets writer ids that no longer matter, and drops duplicates of the same entry.
 """
 
 from __future__ import annotations
@@ -54,9 +54,10 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
 
 
 def _surplus_repeats(value: Value) -> list[Name]:
-    """Return the ids of duplicate entries to drop, if there are many. Each node's newest stays.
+    """Return the ids of duplicate entries to drop, if there are many duplicates.
 
-    An addition reads nothing, so adding the same item again and again gives it ever more names.
+    An addition reads nothing, so each repeated addition of an item creates another entry. Of the
+    duplicates whose ids come from the same node, the newest is kept.
     """
     # A removal that saw the newer name, but not the older one, now removes both. That is harmless,
     # because the older addition began before that removal did. Names from different nodes have no

@@ -34,9 +34,9 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 
 
 class Edit(NamedTuple):
-    """A change: remove the entries that match `removes` among those read, and add `adds`.
+    """A change of a shared value: remove the observed entries that match `removes`; add `adds`.
 
-    Every entry that matches has at least one of the subjects in `scope`.
+    `scope` allows indexing: every matching entry has one of `subjects_of(entry)` in `scope`.
     """
 
     adds: tuple[Entry, ...] = ()
@@ -45,7 +45,7 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the index keys for removals that may match `entry`: itself, its field, a wildcard."""
+    """Return the scopes whose removal may affect `entry`: the entry, its dict field, ANYTHING."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -54,8 +54,8 @@ def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
     """Return the entries that `edit` removes, by id, searching each sibling and not their merge.
 
-    An entry may be missing from a compaction only because it was thinned out, or because of a
-    removal that has reached fewer than W nodes. A small change cannot rely on either.
+    A compacted sibling may lack an entry merely because the entry was dropped as a duplicate, or by
+    a removal that has reached fewer than W nodes. A removal written as a delta can rely on neither.
     """
     found: dict[Name, Entry] = {}
     if edit.removes is not None:
@@ -87,7 +87,7 @@ def kind_of(entry: Entry) -> Kind:
 
 
 def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
-    """Return whether `value` reads as a set, dict or flag, preferring `wanted` if that fits."""
+    """Return the type (set, dict or flag) of `value`; `wanted` wins if that is ambiguous."""
     kinds = set()
     for entry in value.entries():
         kinds.add(kind_of(entry))

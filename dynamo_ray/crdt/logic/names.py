@@ -3,9 +3,9 @@
 A name is a writer id and a number. An addition first writes a *reservation*: a put without content,
 whose dot grants it a block of numbers. A second put then stores the entries under these names.
 
-The entries are not named by the dot of their own put, because a retried put can be minted at two
-nodes. They would then have two names, and a removal that saw only one would leave the other behind.
-See the rule one-name in docs/internals/invariants.md.
+Ids do not come from the second put's dot, because two nodes can each assign a dot to a retried put.
+An entry would then have two ids, and a removal that saw only one would leave the other behind. See
+the rule one-name in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ def union(*several: Iterable[Span]) -> Spans:
 def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
     """Return the dot (writer id, counter) that a put was assigned, given the clock it returned.
 
-    Every dot in that clock is the put's own, unless it is in the put's `context`. There is none if
-    a node recognised a retry of the put only by its duplicate-put marker.
+    Every dot in that clock is the put's own, unless it is in the put's `context`. Returns None if
+    the put was a retry that a node recognised only by the marker that detects duplicate puts.
     """
     dots = [*written.beyond, *map(Dot._make, written.vector.items())]
     own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))

@@ -37,7 +37,7 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether an addition should also merge the key's siblings, judging by its counter."""
+    """Return whether the addition with the dot `reserved` should do the periodic compaction."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
@@ -61,7 +61,7 @@ def large_versions(state: State) -> list[Version]:
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
     """Return whether a writer may rely on another client to rewrite the value with a new TTL.
 
-    It may not if the compacted value could be too large, because it must then fail with no effect.
+    False if the merged value could be too large, because the write must then fail with no effect.
     """
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]
@@ -93,7 +93,7 @@ def first_notice(state: State) -> Dot | None:
 
 
 def retry_pause_s(refusals: int, most_siblings: int) -> float:
-    """Return the most seconds to wait after "too many siblings", or 0 to read the key instead."""
+    """Return the maximum backoff after "too many siblings", or 0 to read the key instead."""
     is_usual = most_siblings >= 2 * COMPACTION_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
     return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
 

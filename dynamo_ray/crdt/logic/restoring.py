@@ -1,7 +1,7 @@
 """The value with which a restore overwrites a shared value.
 
-The backup's entries get new names, because removals may have seen their old ones. The value has
-also seen the names of all current entries, so a late copy or compaction cannot bring those back.
+The backup's entries get new ids, because earlier removals may cover the old ids. The value's causal
+context covers all current entries, so a late copy or compaction cannot bring those back.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
 def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
     """Return a value that has only `entries` and supersedes `current`, and the dot to store it as.
 
-    `writer` must be new to the key. Its dots before the returned one act as the reservations.
+    `writer` must be new to the key. The entries' ids come from that writer's lower dots.
     """
     parts = {one: Part(part.seen) for one, part in current.parts.items()}
     dot = Dot(writer, 2 + len(entries) // BLOCK)

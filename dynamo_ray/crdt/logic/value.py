@@ -36,7 +36,7 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """The entry numbers of one writer id that a state has seen, and the entries still present."""
+    """One writer id's part of a CRDT state: the entry numbers seen, and the entries present."""
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)

@@ -10,7 +10,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
 
 def reads_match_model(model: Model) -> Iterable[str]:
-    """Check that each read returns what a reference observed-remove set gives for its versions."""
+    """Check that each read matches an observed-remove model of the changes that it includes."""
     for call in model.calls:
         if call.is_read and call.outcome == OK:
             due = shown(call.kind, model.read_by(call.read).live)
@@ -19,7 +19,7 @@ def reads_match_model(model: Model) -> Iterable[str]:
 
 
 def additions_kept(model: Model) -> Iterable[str]:
-    """Check that an acknowledged addition is there in the end, unless a removal has read it."""
+    """Check that the final read includes each acknowledged addition not undone in its own batch."""
     for call, final in _acknowledged(model):
         is_due = any(one.call is call for one in lasting_additions(call.batch))
         if is_due and call not in final.changes:
@@ -60,7 +60,10 @@ CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
 def check_shared(
     history: History, calls: Sequence[SharedCall], failures: Iterable[str]
 ) -> tuple[Verdict, ...]:
-    """Return the verdicts on `calls`. `failures` describes the final calls that failed."""
+    """Return one verdict per checker of the observed-remove semantics of `calls`.
+
+    A further verdict reports `failures`: the calls that failed after all faults had ended.
+    """
     model = Model(history, calls)
     verdicts = [Verdict(one.__name__, tuple(one(model))[:20]) for one in CHECKERS]
     return *verdicts, Verdict("shared_answers", tuple(failures))

@@ -50,7 +50,7 @@ class RecordingClient(AsyncClient):
         self.begin([call])
 
     def begin(self, batch: Sequence[SharedCall]) -> None:
-        """Record the following requests for all these calls, which are in order of invocation."""
+        """Attribute the next gets and puts to the calls in `batch`, given in invocation order."""
         self._batch, self._is_reserved = tuple(batch), False
         for call in batch:
             call.read, call.batch = None, self._batch
@@ -172,7 +172,7 @@ class SharedWorkload:
             await asyncio.gather(*(self._work(worker, calls, queue) for queue in queues))
 
     async def _rest(self, rounds_done: int) -> None:
-        """Wait for all other clients, and then until the nodes may have pruned the clocks."""
+        """Wait for all clients to end this round, then idle so that nodes can prune clocks."""
         self._resting += 1
         while self._resting < rounds_done * len(self.clients):
             await asyncio.sleep(self._plan.tick_s)

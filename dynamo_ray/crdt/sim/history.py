@@ -83,7 +83,7 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The changes that a put or a read includes, and the additions that they made and removed."""
+    """The calls that a put or read reflects, and the additions that those calls made or removed."""
 
     changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()

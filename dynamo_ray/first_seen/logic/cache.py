@@ -22,7 +22,10 @@ class LogCache:
         return sum(LOG_BYTES + log.size for log, _ in self._logs.values())
 
     def use(self, identity: tuple[bytes, int], now: float) -> ChecksummedLog:
-        """Return the cached set, or a new one. `identity` is (key prefix, version of its id)."""
+        """Return the set's cached log, or cache a new one, and mark the log as used at `now`.
+
+        `identity` is (the log's key prefix, the version of the key that holds the set's id).
+        """
         cached = self._logs.pop(identity, None)
         log = cached[0] if cached else ChecksummedLog(*identity, self._value_bytes)
         self._logs[identity] = log, now

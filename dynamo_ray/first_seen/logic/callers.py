@@ -26,9 +26,10 @@ def named_caller(call_id: bytes) -> bytes:
 
 
 def takes_over(new: bytes, holder: bytes) -> bool:
-    """Return whether the call `new` is from a retry of the Ray task that first added a key.
+    """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    The rerun then holds the key, so that its later calls find it taken, however they are batched.
+    If so, `new` takes over the key that `holder` added, so that the retry's later calls find the
+    key already seen, however they are batched.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

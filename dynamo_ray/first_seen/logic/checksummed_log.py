@@ -31,12 +31,12 @@ from dynamo_ray.first_seen.logic.segments import Entry
 
 @value
 class ReadChecksum:
-    """An effect: get the checksum record, then call `on_checksum_read`."""
+    """Tells the coordinator to read the log's stored checksum and call `on_checksum_read`."""
 
 
 @value
 class WriteChecksum:
-    """An effect: put the record if its key has `version`, then call `on_checksum_written`."""
+    """Tells the coordinator to compare-and-set the log's checksum; see `on_checksum_written`."""
 
     record: bytes
     version: int
@@ -152,7 +152,7 @@ class ChecksummedLog:
         return [reply for one in held for reply in self._ask(one.waiter)]
 
     def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
-        """Finish a WriteChecksum. `version` is the new one, or None if the condition failed."""
+        """Return the replies that a checksum put unblocks. `version` is None on a conflict."""
         assert self._writing is not None
         record, self._writing = self._writing, None
         if version is None:

@@ -43,7 +43,7 @@ def encode_record(log: bytes, record: ChecksumRecord) -> bytes:
 
 
 def decode_record(log: bytes, stored: bytes) -> ChecksumRecord | None:
-    """Return None if `stored` is not a checksum record of this log."""
+    """Decode the checksum record of `log`. Return None if `stored` is corrupt or another log's."""
     if len(stored) < FIELDS.size:
         return None
     record = ChecksumRecord(*FIELDS.unpack_from(stored)[1:])

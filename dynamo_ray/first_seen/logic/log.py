@@ -41,7 +41,7 @@ TOO_LARGE = Refused(
 
 @value
 class Read:
-    """An effect: get `count` segments from number `first` on, then call `on_read`."""
+    """Tells the coordinator to read `count` log segments from `first` on, and call `on_read`."""
 
     first: int
     count: int
@@ -49,14 +49,14 @@ class Read:
 
 @value
 class Append:
-    """An effect: put a segment if it is absent, then call `on_appended`."""
+    """Tells the coordinator to put a log segment if it is absent, and call `on_appended`."""
 
     number: int
     segment: bytes
 
 
 class Reply(NamedTuple, Generic[To]):
-    """An effect: answer a request."""
+    """Tells the coordinator to send `message` in reply to a client's `first_seen` request."""
 
     to: To
     message: KeysAdded | Refused
@@ -75,9 +75,9 @@ class _Round(NamedTuple, Generic[To]):
 
 
 class SeenLog(Generic[To]):
-    """A coordinator's copy of one log. It has at most one Read or Append in flight.
+    """A coordinator's copy of a `first_seen` set's log. At most one Read or Append is in flight.
 
-    `on_segment` is told each segment that joins the index, after the log's new length.
+    `on_segment(new log length, segment)` is called for each segment that is added to the index.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class SeenLog(Generic[To]):
         return [*effects, Append(self.length, segments.encode(round_.granted))]
 
     def on_read(self, page: Sequence[bytes | None]) -> list[Reply[To]]:
-        """Add the segments of a Read to the index. None stands for a segment that is absent."""
+        """Index fetched log segments (None marks the end). Return refusals if one is malformed."""
         assert self._is_reading and self._round is None
         self._is_reading, size = False, 0
         for count, segment in enumerate(page, 1):
@@ -155,7 +155,7 @@ class SeenLog(Generic[To]):
         return []
 
     def on_appended(self, is_stored: bool) -> list[Reply[To]]:
-        """Finish an Append. `is_stored` is False if the segment existed already."""
+        """Return the replies that awaited an append, or requeue their requests on a conflict."""
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:

@@ -64,7 +64,11 @@ def repetitions_agree(batches: Sequence[Batch]) -> Iterable[str]:
 def check_first_seen(
     batches: Sequence[Batch], reports: Sequence[str], is_damaged: bool
 ) -> tuple[Verdict, ...]:
-    """Return the verdicts. A set that was damaged on purpose may refuse calls, but never lie."""
+    """Return verdicts on whether each key was new to exactly one call, and retries agreed.
+
+    `reports` are false reports of damage. A set damaged on purpose (`is_damaged`) may refuse calls,
+    but must never answer wrongly.
+    """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),
         "repetitions_agree": repetitions_agree(batches),

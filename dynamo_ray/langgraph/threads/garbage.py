@@ -1,8 +1,8 @@
 """Pure functions that decide which entries and keys of a thread are no longer needed.
 
-The functions for keys must be given a head that was read *after* the keys were listed. A key is
-written only while its area and its epoch are in the head, and neither ever returns. So a key that
-is garbage by that head can never be referenced again, and no decision depends on a clock.
+The functions for keys need a head record read *after* the keys were listed. A key is written only
+while the head holds the key's prefix (area) and writer epoch, and neither is ever reused. So a key
+that is garbage by that head can never be referenced again, and no decision depends on a clock.
 """
 
 from __future__ import annotations

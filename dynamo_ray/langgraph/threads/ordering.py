@@ -18,7 +18,7 @@ Rank = tuple[str, int]  # an id, and how many places after it
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
     """Return whether an imported or rewritten checkpoint can count as the thread's newest.
 
-    `stored` holds its id and its parent's, if they are in the log already.
+    `stored` holds the ids of `entry` and of its parent, each only if already in the thread's log.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -35,7 +35,7 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Return the pages among the listed keys, and set `has_gap` if one is missing."""
+        """Return the committed pages among the listed keys. Sets `has_gap` if a page is missing."""
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

@@ -112,7 +112,7 @@ def rebuild(
 
 
 def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
-    """Return the latest root checkpoint with its writes, so that one get reads a thread."""
+    """Return the latest root checkpoint and its writes: kept in the head, they save a get."""
     root = [entry for entry in entries if entry.namespace == ROOT]
     ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]
     latest = tuple(entry for entry in root if ids and entry.id == ids[-1])

@@ -61,7 +61,7 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """A summary of pages: their count, and their greatest checkpoint id and entry number."""
+    """Totals over pages (batches of old checkpoints): count, highest id, highest entry number."""
 
     total: int = 0
     highest_id: str = ""

@@ -52,7 +52,7 @@ class Snapshot:
         self._add(entry for entry in head.entries if namespace in (None, entry.namespace))
 
     async def latest(self) -> CheckpointEntry | None:
-        """Return the last checkpoint of the history, whatever the clock of its writer said."""
+        """Return the newest checkpoint by history order, not by time-based id, or None."""
         visible = [one for one in self._checkpoints.values() if not one.is_hidden]
         found = visible if visible and not self._has_read_pages else await self._older_in_log(1)
         last = max(found, key=lambda one: one.number, default=None)
@@ -66,7 +66,7 @@ class Snapshot:
         return [left.pop() for _ in range(min(most, len(left)))]
 
     def is_before(self, entry: CheckpointEntry, other: CheckpointEntry) -> bool:
-        """Return whether a checkpoint that `older` has returned is older than another."""
+        """Return whether `entry` precedes `other` in the history. `entry` must be from `older`."""
         if not self.head.is_unordered:
             return entry.number < other.number
         return self._place(entry) < self._place(other)

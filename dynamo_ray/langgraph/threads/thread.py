@@ -128,7 +128,7 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete the head record of a thread without garbage if it is empty and not in use."""
+        """Delete the head record of an empty, unused thread with no garbage left; True if done."""
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:
             return False
@@ -197,7 +197,7 @@ class Threads:
 
 
 class Attempts:
-    """A bound on a loop that repeats for as long as other writers change the thread."""
+    """Paces retries after write conflicts on a thread, and finally raises ThreadBusyError."""
 
     WITHOUT_PAUSE = 3
 

@@ -1,7 +1,7 @@
-"""Stores a `TranscriptChannel` as a list of messages, which LangGraph also accepts for one.
+"""Stores a `TranscriptChannel` as a full list of messages, from which LangGraph can restore it.
 
-Such a channel hands over only its new messages, until it has been loaded from a list. So only the
-run that writes the first message needs this, and it has seen all the others.
+Until restored from a list, the channel gives the checkpointer only its new messages. So only the
+run that writes the first message must build the list, and that run has seen every message.
 """
 
 from __future__ import annotations

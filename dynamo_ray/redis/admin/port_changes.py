@@ -1,7 +1,7 @@
 """Switching a cluster's Redis port on, to another number, or off.
 
-A running cluster has the port in Ray (redis/port_setting.py), and a stopped one in
-CLUSTER.json. A change writes both.
+A running cluster keeps the port number in Ray's key-value store (redis/port_setting.py), and a
+stopped one in CLUSTER.json. A change writes both.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ def redis_url(
 
 
 def status_and_token(arguments: ConnectArguments) -> tuple[Status, str]:
-    """Return the status and the client token of the cluster that `arguments` leads to."""
+    """Connect to a cluster with `arguments`, and return its status and its client token."""
 
     async def query() -> tuple[Status, str]:
         client, token = await open_with_token(arguments)

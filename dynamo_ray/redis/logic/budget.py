@@ -38,7 +38,7 @@ Cost = tuple[int, float, float]
 
 
 class OverBudget(Refusal):
-    """Raised if a command has used up its budget. As a step's reply, it means "no effect"."""
+    """Raised if a command exceeds its CPU or memory limit. The command's key stays unchanged."""
 
     def __init__(self, code: str, cause: str) -> None:
         super().__init__(f"{code} {cause}, so it had no effect; send less at once")
@@ -80,7 +80,7 @@ class Budgets:
         self._scripts_s += cpu_s
 
     def defers(self, work: Callable[[], None]) -> bool:
-        """Postpone `work` if this event-loop iteration has run too long. Return whether so."""
+        """Postpone `work` and return True if this event-loop iteration has run too long."""
         if self.turn_s(self.clock()) <= DEFER_S:
             return False
         self._waiting.append(work)

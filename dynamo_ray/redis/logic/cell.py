@@ -43,7 +43,7 @@ class Write(NamedTuple):
 class NeedsRead(Exception):
     """Raised if a command cannot go on until its key's value or metadata has been read.
 
-    `shortcut` is an operation with which the key's owners can run the whole command instead.
+    `shortcut` is an atomic operation with which the replicas can run the command without that read.
     """
 
     def __init__(self, shortcut: Write | None = None) -> None:

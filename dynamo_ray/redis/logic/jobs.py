@@ -75,7 +75,7 @@ class Job:
     _value_bytes: int = 0  # of a large value that the last run has made
 
     def run(self, cell: Cell) -> None:
-        """Run the commands and set `replies`, or raise NeedsRead. A rerun refunds the last cost."""
+        """Run the commands and set `replies`, or raise NeedsRead. Only the last run is charged."""
         budget, saved, self.replies = self._budget, cell.save(), []
         if self._cost is not None:
             budget.refund(self._cost)

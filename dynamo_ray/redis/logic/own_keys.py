@@ -28,7 +28,7 @@ def is_own(key: bytes) -> bool:
 
 
 def may_be_own(key: bytes) -> bool:
-    """Return whether the key's name looks internal, so that its value must decide."""
+    """Return whether the key may be internal to dynamo_ray, which only its value can confirm."""
     return b"/" in key and kind_of(key) in AMBIGUOUS
 
 

@@ -45,7 +45,7 @@ IMMEDIATE_RETRIES = 2  # after a conflict
 
 
 class Ask(NamedTuple):
-    """Effect: pass `message` to the coordinator, and its reply to `Scheduler.on_reply`."""
+    """Tells the Store to send `message` to the coordinator, then call `Scheduler.on_reply`."""
 
     request: Batch[Row]
     message: ClientExact
@@ -287,7 +287,7 @@ class Scheduler:
         self._finish(row)
 
     def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
-        """Retry the commands behind a read or write, which must have had no effect."""
+        """Retry the commands of a failed read or write. That operation must have had no effect."""
         if not self._drop_late(row, error_if_late):
             return
         for job in row.jobs:

@@ -115,7 +115,7 @@ class Interpreter:
             return _refused(Refusal(f"ERR the script's reply is invalid: {error}"))
 
     def _call_command(self, *arguments: Any) -> Any:
-        """Return a command's reply, or None if the script must stop."""
+        """Run a script's Redis command. Return the reply for Lua, or None to stop the script."""
         assert self._call is not None
         try:
             reply = self._call(self._values.to_words(arguments))

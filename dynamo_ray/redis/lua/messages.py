@@ -23,7 +23,7 @@ NO_MEMORY_EXIT = 3  # the exit code of a worker whose script needs too much memo
 
 
 class Inputs(NamedTuple):
-    """All that a script and its commands can see."""
+    """The data sent to a worker for one Lua script: arguments, key state, limits and time."""
 
     keys: Words
     arguments: Words

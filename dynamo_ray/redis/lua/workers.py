@@ -1,4 +1,4 @@
-"""Starts, asks and ends the processes in which a coordinator's scripts run.
+"""Manages the worker processes that run a coordinator's Lua scripts.
 
     coordinator ─starts─► fork server ─forks─► worker
 
@@ -60,7 +60,7 @@ class ForkServer:
                 raise
 
     def ask(self, *request: Any) -> list[Any]:
-        """Return the worker's answer. After any error but WorkerEndedError, call `close`."""
+        """Return the Lua worker's reply. After any error but WorkerEndedError, call `close`."""
         self._silences = 0
         worker = self._worker or self._new_worker()
         try:
