@@ -51,7 +51,7 @@ def advice() -> list[str]:
 
 
 def has_poller() -> bool:
-    """Return whether an event loop can serve requests in C while it waits (loop/poller.c)."""
+    """Return whether the C poller exists, which serves requests inside an event loop's select."""
     return hasattr(module(), "Poller")
 
 
@@ -168,7 +168,7 @@ class CompiledNode:
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's ring epoch, or None where a transfer is blocking writes."""
+        """Return each partition's ring version, or None for one whose writes a transfer blocks."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):

@@ -22,7 +22,7 @@ _Row: TypeAlias = tuple[Any, ...]
 
 @type_check_only
 class Library(Hashable, Protocol):
-    """The module itself, as `native.module()` returns it."""
+    """The type of the C extension module that `native.module()` returns."""
 
     SOURCES: int
     ASSERTIONS: int

@@ -1,7 +1,8 @@
 """A hatchling build hook that compiles the optional C extension.
 
 If compiling fails, the wheel is pure Python, which behaves the same but is slower. The reason is
-stored in the wheel for `start`, `status` and `version`, because pip and uv hide a build's output.
+stored in the wheel and shown by the CLI's `start`, `status` and `version`, because pip and uv hide
+a build's output.
 DYNAMO_RAY_NATIVE=0 skips compiling, and the values in REQUIRED_BUILDS make a compile error fatal.
 
 A wheel with the extension is tagged with the Python version and platform that built it.
@@ -115,7 +116,7 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
 
 
 def _header(root: Path) -> bytes:
-    """Generate formats.h in a process that imports the package from `root` and nowhere else."""
+    """Return the generated C header formats.h, using only the Python package found in `root`."""
     code = "from dynamo_ray.native.sources import print_header; print_header()"
     environment = os.environ | {ENVIRONMENT: "0", "PYTHONPATH": str(root)}
     return subprocess.check_output([sys.executable, "-BSc", code], cwd=root, env=environment)
@@ -135,7 +136,7 @@ def _build_in_parallel(command: Any, extension: Any) -> None:
 
 
 def _works(compiler: Any, folder: str) -> bool:
-    """Return whether the compiler can translate a trivial file."""
+    """Return whether the C compiler can compile a trivial source file in `folder`."""
     from setuptools.errors import CCompilerError
 
     source = Path(folder, "trial.c")

@@ -1,4 +1,4 @@
-"""Gives the C code access to the OpenSSL that Python's `ssl` has loaded (loop/openssl.h).
+"""Lets the C extension call the OpenSSL library that Python's `ssl` has loaded (loop/openssl.h).
 
 That is impossible if `_ssl` is built into the Python executable, or does not export OpenSSL.
 """
@@ -20,7 +20,7 @@ NEWEST_PYTHON = (3, 13)
 
 
 def native_cipher(tls: ssl.SSLObject) -> Cipher | None:
-    """Return the cipher in C (loop/cipher.c) for a TLS connection, or None if there is none."""
+    """Return a C object that encrypts and decrypts for the connection `tls`, or None if unable."""
     compiled = module()
     if compiled is None or sys.version_info[:2] > NEWEST_PYTHON or not _load_openssl(compiled):
         return None
@@ -28,7 +28,7 @@ def native_cipher(tls: ssl.SSLObject) -> Cipher | None:
 
 
 def has_native_cipher() -> bool:
-    """Return whether the TLS connections of this process get the cipher in C."""
+    """Return whether this process encrypts its TLS traffic in the C extension, not in Python."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     return native_cipher(context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), True)) is not None
 

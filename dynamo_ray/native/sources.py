@@ -1,7 +1,7 @@
-"""Generates formats.h from the Python definitions, and computes a checksum of all C sources.
+"""Generates the C header formats.h from Python definitions, and checksums all C sources.
 
-The checksum detects a library that is out of date: `git pull` updates only its sources. The build
-runs this module where only the standard library is installed.
+The checksum reveals an outdated C extension, as after a `git pull` without a rebuild. This module
+must need only the standard library, because the build runs it without the package's dependencies.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _offsets(layout: Struct, pattern: str, names: str) -> dict[str, int]:
 
 
 def checksum_of(folder: Path) -> int:
-    """Return the checksum of the C sources in `folder` and of formats.h, or 0 in a wheel."""
+    """Return the checksum of formats.h and the C sources in `folder`, or 0 if it has no sources."""
     files = sorted(folder.rglob("*.[ch]"))
     checksum = zlib.crc32(formats_header().encode()) if files else 0
     for file in files:
@@ -100,5 +100,5 @@ def checksum_of(folder: Path) -> int:
 
 
 def print_header() -> None:
-    """Print formats.h with the checksum, for build.py and .ci/setup."""
+    """Print the generated C header formats.h, with the sources' checksum, for the build scripts."""
     print(f"{formats_header()}#define SOURCES {checksum_of(Path(__file__).parent)}")

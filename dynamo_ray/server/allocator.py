@@ -1,7 +1,7 @@
 """Keeps malloc in a server process from returning large buffers to the operating system.
 
 glibc returns such a buffer as soon as it is freed, so the next large value is copied into new
-pages, which takes over ten times as long. Only members call this, never a user's process.
+pages, which takes over ten times as long. Client processes keep glibc's default behaviour.
 """
 
 from __future__ import annotations

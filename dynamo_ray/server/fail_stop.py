@@ -1,8 +1,8 @@
 """Ends a node's or coordinator's process when an assertion in `dynamo_ray.core` fails.
 
-The event that failed returns no effects, so nothing of it is logged or acknowledged. But it may
-have left memory half changed, and later replies could show that. So the process ends at once, Ray
-restarts it, and a node recovers from its log.
+The failed state machine step logs and acknowledges nothing, but may leave in-memory data half
+updated. To keep that data out of later replies, the process exits at once. Ray then restarts the
+process, and a storage node recovers from its log.
 
 This applies only to an event loop that belongs to a member's actor. A coordinator inside a user's
 program holds no data, and only logs or raises the error.

@@ -188,7 +188,7 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Decode a gossiped view, omitting entries of the `known` views. Return None if malformed."""
+    """Decode the gossiped membership `rows` that no `known` view has. Return None if malformed."""
     try:
         for view in known:
             rows = unknown_rows(view, rows)

@@ -1,6 +1,6 @@
 """Protects a member from the kernel's OOM killer, and reports risky Ray settings.
 
-Outside a Ray worker, both functions do nothing.
+Outside a Ray worker, `lower_oom_score` and `advice` do nothing.
 """
 
 from __future__ import annotations

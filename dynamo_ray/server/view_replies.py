@@ -23,7 +23,10 @@ class ViewReplies:
         self._rows: list[Any] = []
 
     def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
-        """Return the view and config, or () if the client has them. `buckets` are view digests."""
+        """Return the encoded membership view and config, or () if the client's copy is current.
+
+        `buckets` holds the hashes of `view`, and `request` may hold the hash of the client's copy.
+        """
         digest = blake2b(self._config_digest + buckets, digest_size=DIGEST_BYTES).digest()
         if request and request[0] == digest:
             return ()

@@ -28,7 +28,7 @@ PLANS: dict[str, Callable[[World], Plan]] = {
 
 
 class AddOnWorkload(Protocol):
-    """The simulated clients and checkers of an add-on such as Redis. Idle if a run has none."""
+    """The interface of the simulated clients and checkers of an add-on, such as the Redis port."""
 
     @property
     def clients(self) -> Sequence[Worker]: ...

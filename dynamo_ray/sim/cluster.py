@@ -92,7 +92,7 @@ class SimCluster(Hosts):
 
     @property
     def embedded(self) -> list[CoordinatorServer]:
-        """The current coordinators of the clients that coordinate their own requests."""
+        """The coordinators that currently run inside simulated client processes."""
         return [channel._server for channel in self.embedded_channels]
 
     def undo_faults(self) -> None:
@@ -151,7 +151,7 @@ class SimCluster(Hosts):
         return self.operator.is_done and self.upgrade.is_done
 
     def has_votes(self) -> bool:
-        """Return whether all replicas have recovered the Paxos state that can be recovered."""
+        """Return whether all lost Paxos votes are restored, except where a majority lost them."""
         # Partitions in which a majority of the owners lost their votes are ignored, because they
         # cannot recover without an operator.
         return self._recovering().keys() == self.lost_votes()

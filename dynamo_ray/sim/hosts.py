@@ -230,7 +230,7 @@ class NodeHost(Host):
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
-        """Share the cluster's view among all running members, repeatedly until all are up."""
+        """Imitate rejoining through Ray: give all members the membership view until all are up."""
         # This imitates actors/rejoining.py.
         if self.server is not server:
             return
@@ -444,7 +444,7 @@ class Hosts:
         return self.members[process.host]
 
     def current_level(self) -> int:
-        """Return the feature level of the current process. Clients always have the latest level."""
+        """Return the feature level of the running simulated process. Clients have the latest."""
         process = self.world.current
         host = None if process is None else self.members.get(process.host)
         return LATEST if host is None else host.level

@@ -1,6 +1,7 @@
 """A simulated Ray: machines that come and go, and coordinators that add and remove nodes.
 
-This imitates actors/following.py around the real state machine. Coordinator ci runs on machine mi.
+This replaces the Ray calls of actors/following.py; the real state machine still makes the
+decisions. Coordinator c1 runs on machine m1, c2 on m2, and so on.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
 
 
 class SimRay:
-    """Simulated Ray machines. `stall_share` is the chance that the leading coordinator stalls."""
+    """Simulates a Ray cluster's machines, and the coordinators' loops that add and remove nodes.
+
+    `stall_share` is the probability that the leader stalls before a step of a membership change.
+    """
 
     def __init__(self, cluster: SimCluster, stall_share: float = 0.0) -> None:
         self.cluster, self.stall_share = cluster, stall_share
@@ -71,7 +75,7 @@ class SimRay:
             host.start_again()
 
     def split(self, machines: Collection[str], from_head: bool = True) -> Callable[[], None]:
-        """Partition `machines` from all other machines, not from clients. Return an undo call."""
+        """Cut `machines` off from other machines, but not from clients. Return an undo function."""
         self._splits.append((machines, from_head))
         self._update_cuts()
 

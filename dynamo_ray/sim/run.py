@@ -194,7 +194,7 @@ class Run(ExitStack):
         self.heal()
 
     def _read_all(self, name: str) -> bool:
-        """Read every key from all its owners. Return whether that worked and the cluster idles."""
+        """Read all keys with R = N. Return whether that succeeded and the cluster became idle."""
         reads = [Read("reader", key, self.plan.n, False, 0) for key in self.keys]
         reader = Worker(self.cluster, name)
         reader.timeout_s = 1.5

@@ -4,8 +4,8 @@ Besides the cluster id and node id, the file holds what the node must remember a
 
     incarnation  the node's latest incarnation. It is saved before use, because using one twice
                  could give two writes the same dot (rule fresh-ids)
-    doubted      the doubted partitions (rule proven-copies)
-    granted      the slots that the node received in transfers, and whose data it promised
+    doubted      the partitions that may lack acknowledged writes (rule proven-copies)
+    granted      the partition replicas that were transferred to the node, and that it promised
                  to keep (rule synced-transfer)
     level        the feature level that a release needs to read the directory, or 0 for any release
 """

@@ -107,8 +107,8 @@ class StateLoader:
     def scan_covered(self, columns: Columns) -> None:
         """Scan log records that the snapshot already includes, to find overwritten states.
 
-        Each such state is passed to the `on_replaced` callback, so that the node can recognise
-        retries of its puts. The in-memory data does not change.
+        Each overwritten state is passed to `on_replaced`, so that the node can recognise retries of
+        the puts that wrote that state. The in-memory data does not change.
         """
         if self._on_replaced is None:
             return
@@ -122,7 +122,7 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Pass each logged state that the snapshot supersedes to the `on_replaced` callback.
+        """Call `on_replaced` for each key whose last log record before the snapshot is outdated.
 
         Call this once, after the whole log has been replayed.
         """

@@ -59,7 +59,7 @@ class LogEnd(NamedTuple):
 class BorrowedLog(NamedTuple):
     """The state that C code needs to append frames to the log (native/node/inline.c).
 
-    It must stop once the segment has `max_size` bytes, or it has logged `max_changes` changes.
+    The C code must stop at a segment size of `max_size` bytes, or after `max_changes` key changes.
     """
 
     fd: int
@@ -165,7 +165,10 @@ class Log:
         return self._write(payloads(columns), kind)
 
     def lend(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Hand the open log file to the C code, or return None. `take_back` must follow."""
+        """Let the C fast path append to the log until `take_back`, and return the state it needs.
+
+        Returns None if the next append must start a new segment.
+        """
         if self.starts_segment:
             return None
         handle = self._disk.appending(self._path) if type(self._disk) is RealDisk else None
@@ -182,7 +185,7 @@ class Log:
         )
 
     def take_back(self, size: int, position: int, is_torn: bool) -> None:
-        """Record the frames that C code appended. If `is_torn`, an incomplete one may follow."""
+        """Move the log's end past the C fast path's appends. Cut a partial frame if `is_torn`."""
         self._on_appended(size - self._size, position - self.position)
         if is_torn:
             self._cut_back()

@@ -1,12 +1,12 @@
 """Manages the marker files through which a node's next startup learns what happened before.
 
 UNSYNCED  An fsync of the log failed, so data may be in the page cache but not on disk. The OS
-          reports that only once. A node that finds this file doubts all its partitions (rule
-          proven-copies).
+          reports that only once. A node that finds this file "doubts" all its partitions: it
+          assumes that they may lack acknowledged writes (rule proven-copies).
 ENDED     The node was killed, and its watchdog process then synced the log. Without this file, a
           node that restarts after a reboot or on another machine has to doubt all its partitions.
           It holds the incarnation and the log's length, and is valid while both are unchanged.
-VOTED     The node may have voted on exact keys. The file is created before the first vote, in the
+VOTED     The node may have cast Paxos votes. The file is created before the first vote, in the
           data directory and in `exact/`. A node that finds either copy but no registers has lost
           votes. It must not act as a new node, or it could contradict its Paxos promises.
 EARLIER   The node must write nothing that releases before 0.3 cannot read. The file is deleted
@@ -65,8 +65,8 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
-    `synced` is the result of `sync_log`. Nothing is recorded if the node never replaced its
-    previous incarnation id, `earlier` (in hex). The caller must hold the directory's lock.
+    `synced` is the result of `sync_log`. Nothing is recorded if the node exited while still on its
+    previous run's incarnation id, `earlier` (in hex). The caller must hold the directory's lock.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.

@@ -1,7 +1,7 @@
 """Opens and checks the store of a node's exact (linearizable) keys, in the folder `exact/`.
 
-That store has the same log and snapshots as the main store, but holds registers instead of states.
-An offline repair drops unreadable registers and marks their partitions as doubted. The node then
+That store uses the main store's log and snapshot formats, but holds one Paxos register per key. An
+offline repair drops unreadable registers and marks their partitions as incomplete. The node then
 queries the other owners of those partitions before it votes again.
 """
 

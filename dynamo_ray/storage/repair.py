@@ -1,6 +1,6 @@
 """Repairs a damaged data directory while its node is stopped.
 
-A repair runs the normal startup recovery, saves which partitions are doubted, and writes a snapshot
+A repair runs the startup recovery, records which partitions may lack data, and writes a snapshot
 of the recovered data. It then moves each damaged log segment to `quarantine/`, and replaces it with
 a copy of its intact frames. Those frames are kept because a node reads old put ids from the log to
 recognise retried puts (rule known-outcomes).

@@ -339,8 +339,8 @@ class Store:
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
         """Durably record that this node has received partition replicas, and will keep them.
 
-        `promises` is {partition: (slot, generation)}. The sources have sent all data of these
-        partitions, so the partitions also count as complete (rule synced-transfer).
+        `promises` is {partition: (replica number, generation)}. The previous owners have sent all
+        their data, so these partitions also count as complete (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}
@@ -350,7 +350,7 @@ class Store:
         """Mark the log as cleanly closed, sync it, and unlock the directory. Idempotent.
 
         Pass `is_complete=False` if some records could not be appended to the log. The node will
-        then doubt all its partitions at the next startup.
+        then treat all its partitions as possibly incomplete at the next startup.
         """
         log, self._log = self._log, None
         try:

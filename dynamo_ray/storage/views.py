@@ -1,6 +1,6 @@
 """Reads and writes the file VIEW, in which a node saves its latest view of the cluster.
 
-When a node changes one of its own slots, it saves the view before it tells other nodes about the
+When a node changes the ring entry of a replica that it owns, it saves the view before gossiping the
 change (rule single-writer). If the file is damaged, the node ignores it and learns the view again
 from the other nodes.
 """

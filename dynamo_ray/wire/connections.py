@@ -28,7 +28,7 @@ Handler = Callable[["Connection", int, int, list[Any]], None]
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If the hook has a method `bind`, the event loop's C code can feed it input without Python.
+    A hook with a `bind` method can also get its input directly from the event loop's C poller.
     """
 
     in_order: bool
@@ -166,7 +166,7 @@ class Connection(LendableConnection):
         return refusal
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return (last call id used, remote monotonic time in ms), for encoding fast-path calls.
+        """Return what the C fast path needs to encode requests: (last call id, peer's time in ms).
 
         Returns None if the connection is closed, or has too many pending calls or unsent bytes.
         """
@@ -177,7 +177,7 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id used, remote monotonic time in ms), for encoding a call to send now.
+        """Return what a caller of `send_now` needs: (last call id, peer's monotonic time in ms).
 
         Returns None if the connection is closed, or if the call would have to wait in the queue.
         """

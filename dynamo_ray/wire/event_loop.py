@@ -29,7 +29,7 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return the fastest event loop for a member on this system."""
+    """Return a new event loop: an InlineLoop, which serves requests in C, or else a uvloop loop."""
     # gevent and eventlet replace the selector and the sockets on which the InlineLoop is built.
     return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
@@ -47,15 +47,15 @@ class InlineLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
-        """Call `on_wait` whenever the loop is about to wait, and the function it returns after."""
+        """Set a hook to run before each I/O wait. It may return a callback for after the wait."""
         self._waits.on_wait = on_wait
 
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Allow other threads to run requests in C while the loop waits. Return False if refused.
+        """Try to let application threads run the C fast path while the loop waits for I/O.
 
-        Only `on_wait` may call this.
+        Returns whether they may. Only the hook that was passed to `call_on_wait` may call this.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def local_inline(self, connection: object) -> InlineConnection:
-        """Return the C code's handle for a socketless connection to an in-process coordinator."""
+        """Wrap a client's in-memory connection to its embedded coordinator for the C fast path."""
         return self._wrap(self.inline_server, connection)
 
     def close_inline(self, inline: InlineConnection, fd: int) -> None:
@@ -121,7 +121,10 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Wait for an event while other threads use the coordinator. Return the seconds left."""
+        """Wait for I/O while `on_wait` lends the embedded coordinator to application threads.
+
+        Returns the timeout for the next poll: 0 after a wait, or `timeout` if nothing was lent.
+        """
         try:
             take_back = on_wait()
             if take_back is None:

@@ -1,4 +1,4 @@
-"""Lends a connection's socket to C code, which runs in the event loop or an application thread."""
+"""Lets the C fast path use a connection's socket, in the event loop or an application thread."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class BorrowedSocket(NamedTuple):
 
 
 class LendableConnection(QueuedConnection):
-    """The part of a Connection that holds the state which C code borrows with the socket."""
+    """A base class of Connection that lets the C fast path temporarily use the socket directly."""
 
     def __init__(self, remote: Welcome | ClientInfo, options: Options, now: float) -> None:
         super().__init__(options, remote.max_frame_bytes, not isinstance(remote, Welcome))
@@ -44,7 +44,7 @@ class LendableConnection(QueuedConnection):
 
     @property
     def allows_threads(self) -> bool:
-        """Whether other threads may borrow the socket, which they cannot if TLS runs in Python."""
+        """Whether application threads may use the socket directly; False if TLS runs in Python."""
         return not isinstance(self._cipher, PythonCipher)
 
     def lend(self) -> BorrowedSocket | None:
@@ -63,7 +63,7 @@ class LendableConnection(QueuedConnection):
         )
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """Take the socket back from C code: record its calls and reads, and send `unsent`."""
+        """Resume after the C fast path used the socket: update counters, and send `unsent`."""
         self._calls.last = self._calls.sent = last_call
         if chunks:
             self.chunks += chunks
@@ -74,12 +74,12 @@ class LendableConnection(QueuedConnection):
                 self._pause_reading()
 
     def suspend(self, give_back: GiveBack) -> None:
-        """Pause reading while other threads use the socket, until `reclaim` calls `give_back`."""
+        """Stop reading, so application threads can use the socket. `give_back()` ends their use."""
         self._give_back = give_back
         self._transport.pause_reading()
 
     def reclaim(self) -> None:
-        """Take the socket back from other threads, if they have it."""
+        """Return the socket to the event loop, if it is currently lent to application threads."""
         give_back, self._give_back = self._give_back, None
         if give_back is None:
             return

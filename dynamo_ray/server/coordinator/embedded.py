@@ -68,7 +68,10 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Allow application threads to run requests while `loop` idles. Return their connection."""
+        """Let application threads run the coordinator's C fast path while `loop` waits for I/O.
+
+        Returns the C connection that those threads must use, or None if they may not run now.
+        """
         if self._fast_path is None or not self.connected:
             return None
         if self._inline is None:

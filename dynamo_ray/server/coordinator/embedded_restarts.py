@@ -5,7 +5,7 @@ new ones. Therefore, when no node is reachable, the cluster is looked up again b
 coordinator is started. It takes over only if it reaches a node and the old one still does not. The
 old coordinator then gets time to finish its requests.
 
-It is also replaced once all nodes that it reaches have new settings.
+The coordinator is also recreated once all connected nodes report new cluster settings.
 """
 
 from __future__ import annotations

@@ -155,7 +155,7 @@ class CoordinatorFastPath:
     def begin(self, now: float, wall_time_ms: int) -> bool:
         """Start a batch of fast-path requests and return True. The caller must then call `end`.
 
-        Returns False, without starting a batch, while outdated preference lists are discarded.
+        Returns False, and starts no batch, while the C code's routing cache is being cleared.
         """
         if self._is_draining:
             return False
@@ -173,14 +173,17 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Prepare for C code to serve requests. Return their maximum time-out in s, or None."""
+        """Update the C fast path's routes, and return the longest allowed request timeout in s.
+
+        Returns None if the fast path must not serve requests now.
+        """
         if self._is_draining:
             return None
         self._update_routes()
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Allow application threads to run their requests over `local`. Return False if refused."""
+        """Let application threads run the C fast path while `loop` waits, or return False."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -190,7 +193,7 @@ class CoordinatorFastPath:
         return any(connections) and loop.admit_callers(local, connections, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
-        """Resume in Python after C code has served requests, and add its totals to the counters."""
+        """Count the requests that the C fast path served, and resume unfinished ones in Python."""
         gets, puts, exact = map(InlineTotals._make, by_kind)
         self._server.coordinator.on_inline_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
@@ -200,7 +203,10 @@ class CoordinatorFastPath:
         self._restart_backlog_if_idle()
 
     def _admit_waiting(self, before: float) -> bool:
-        """Start one queued request that needs Python or arrived before the time `before`."""
+        """Move one request from the C fast path's queue to Python. Return False if none qualifies.
+
+        A request qualifies if the C code cannot serve it, or if it arrived before `before`.
+        """
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
             call, kind, *fields = msgpack.unpackb(waiting[1])
@@ -217,7 +223,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Start queued requests one by one, until the C fast path resumes draining the queue."""
+        """Start queued client requests in Python, one by one, while the C fast path is idle."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -338,7 +344,7 @@ class CoordinatorFastPath:
             self._checking = None
 
     def update_patience(self, node: bytes) -> None:
-        """Tell the C code how long to wait for `node` to answer a put before trying another."""
+        """Tell the C fast path how long a put waits for `node` before trying another node."""
         if node in self._indexes:
             self._connect(self._indexes[node])
 
@@ -392,7 +398,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads, derived from its admission-control cost `weight`."""
+    """Return how many keys a client request reads: 0 for a put, otherwise `weight` / KEY_COST."""
     return 0 if kind == ClientPut.KIND else weight // KEY_COST
 
 
@@ -442,7 +448,7 @@ class ClientFrames:
         began_ms: int,
         is_answered: bool,
     ) -> FastPathRequest:
-        """Return the handle of a request that C code has begun, and count it as in progress."""
+        """Return a Python record of a request begun in C. Count it as in flight unless answered."""
         server, connection = self._server, self._connection
         to = server.to(connection, call)
         weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))

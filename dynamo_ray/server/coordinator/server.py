@@ -342,7 +342,7 @@ async def open_coordinator(
     zone: str = "",
     machine: str = "",
 ) -> CoordinatorServer:
-    """Start a coordinator. Clients use its `zone` and `machine` to find nodes that are near it."""
+    """Start a coordinator and return its server. `zone` and `machine` tell clients its location."""
     me = runtime.random_bytes(8)
     incarnation = wall_ms().to_bytes(6, "big") + runtime.random_bytes(8)
     server = CoordinatorServer(config, secrets, me, view)

@@ -29,8 +29,8 @@ _log = logging.getLogger("dynamo_ray.server")
 class DurableLog:
     """Appends to and fsyncs the write-ahead log of `store`. `found` is the result of its recovery.
 
-    Snapshots are normally `snapshot_s` seconds apart. If recovery found damaged files, the first is
-    due at once. A long log makes one due early, but no sooner than `min_gap_s` after the last.
+    Snapshots are normally `snapshot_s` seconds apart. A long log shortens that interval, down to
+    `min_gap_s`. If recovery found damaged files, the first snapshot is due at once.
     """
 
     def __init__(
@@ -79,7 +79,8 @@ class DurableLog:
     def new_incarnation(self, now_ms: int) -> bytes:
         """Make the recovered data durable, and save and return a new incarnation id.
 
-        This must precede the first append (rule fresh-ids). Returns b"" if saving fails.
+        Call this before appending, so that no version id is reused (rule fresh-ids). Returns b"" if
+        saving fails.
         """
         try:
             return durably(self.store.new_incarnation, now_ms, runtime.random_bytes(8))

@@ -72,7 +72,7 @@ class ExactKeyDriver:
     def page(self, requester: Any, request: Copy) -> list[Reply]:
         """Answer a request for a partition's linearizable keys with one page of their Paxos state.
 
-        Returns the effect that sends the page to `requester`.
+        Returns the reply, addressed to `requester`, for the caller to send.
         """
         if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]

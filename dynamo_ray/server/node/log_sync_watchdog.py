@@ -71,8 +71,8 @@ class LogSyncWatchdog:
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Nothing is recorded for the incarnation `earlier`, which ran before the one that exited. Returns
-    False if another process, such as the restarted node, holds the lock file `lock`.
+    Nothing is recorded if the node exited before replacing its previous incarnation id, `earlier`.
+    Returns False if another process, such as the restarted node, holds the lock file `lock`.
     """
     disk = RealDisk(data_dir, create=False)
     try:

@@ -1,4 +1,4 @@
-"""Rebuilds partitions that may lack data from their other owners (core/repair/rebuild.py)."""
+"""Refills a node's possibly incomplete partitions from other replicas (core/repair/rebuild.py)."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Continue rebuilding a partition after this node has answered a request to merge its data.
+        """Tell the rebuild state machine whether this node merged a page fetched from a replica.
 
-        `call` is the partition's number. `kind` shows whether the fetched states were merged.
+        This imitates `Connection.reply`: `call` is the partition, and `kind` the reply's type.
         """
         # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))

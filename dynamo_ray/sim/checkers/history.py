@@ -192,7 +192,7 @@ class History:
     def on_logged(
         self, node: str, at: int, key: bytes, state: bytes, recovers: bool = True
     ) -> None:
-        """Record that `node` logged a state, and check that no dot names two different versions.
+        """Record that `node` logged a state, and check that no two versions share an id (dot).
 
         If `recovers` is True, the writes in `state` no longer count as lost.
         """
@@ -267,10 +267,10 @@ class History:
         return has_forgotten
 
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
-        """Return vector clocks that cover all surviving writes of `key`, given its `states`.
+        """Return vector clocks that cover every write of `key` that does not count as lost.
 
-        A write that was removed with its deleted key needs no copy. A write that was pruned from
-        the clock lasts as long as the versions that replaced it.
+        These are the clocks of `states`, plus the key's clock before each garbage collection,
+        provided that the versions left by that collection are themselves covered.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
@@ -313,9 +313,9 @@ class History:
             del self.known_at[where]
 
     def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
-        """Update the record of which writes `node` has logged, after it lost unsynced data.
+        """Remove the unsynced writes that `node` lost from the record of the writes it has logged.
 
-        `kept` has the node's states by key, as they were last fsynced and as they were recovered.
+        A write stays in the record if any of the {key: state} maps in `kept` includes that write.
         """
         for (name, key), numbers in self.known_at.items():
             if name == node:

@@ -65,7 +65,7 @@ class Operation:
     - `ttl` is the value's lifetime. For an add, it applies only if the key was absent.
     - `version` is the version number in the reply: 0 for an absent key, None if the reply has none.
     - `shown` is the value in the reply, such as the value read or the sum after an add, or None.
-    - `is_redis` is True for a Redis command, which may be stored together with the one before it.
+    - `is_redis` is True for a Redis command, which may share its version with the previous write.
     """
 
     client: str
@@ -144,7 +144,7 @@ class _State(NamedTuple):
 
 
 def _with_version(state: _State, version: int) -> _State | None:
-    """Return the key's modelled `state` with its version fixed, or None on a contradiction."""
+    """Return a key's `state` narrowed to version number `version`, or None if they conflict."""
     if state.value is None or version == 0:
         return state if state.value is None and version == 0 else None
     if state.is_exact:
@@ -372,9 +372,9 @@ class _Search:
         return _SearchNode(first, ahead, place.used, state, is_unseen)
 
     def _spontaneous(self, place: _SearchNode, until: float) -> Iterator[_SearchNode]:
-        """Yield the successors of the search state `place` that no client's reply accounts for.
+        """Yield the search states that can follow `place` through a change that no client saw.
 
-        In each, the value expires or a write with an unknown outcome takes effect by time `until`.
+        Such a change is an expiry, or a write of unknown outcome taking effect, by time `until`.
         """
         if place.state.ends <= until:
             gone = _changed(place.state, None, None)
@@ -553,7 +553,7 @@ class _Shrinker:
         return finding is Finding.WRONG
 
     def _relaxed(self, kept: Sequence[int]) -> list[Operation]:
-        """Return the history, discarding the replies of operations whose index is not in `kept`."""
+        """Return a history in which only the operations at the indexes `kept` have replies."""
         end = max(_until(self.operations[index]) for index in kept)
         answered = set(kept)
         return [

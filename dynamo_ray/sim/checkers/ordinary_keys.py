@@ -87,7 +87,7 @@ class KeyOracle:
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
         """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
 
-        If `whole` is True, also add the other dots of each put that a retry applied more than once.
+        If `whole` is True, all the dots of a put that was applied twice or more are added together.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -272,7 +272,7 @@ def are_equal(copies: Mapping[str, bytes], owners: Iterable[str]) -> bool:
 
 
 def reads_see_writes(oracle: Oracle) -> Iterable[str]:
-    """Check that, if R + W > N, a read sees every strict write acknowledged before it began."""
+    """Check that, if R + W > N, a read sees all previously acknowledged strict-quorum writes."""
     # A read is exempt if stand-ins made up its quorum (`degraded`), if its only reply may have come
     # from a replaced node, or if copies of the write were lost (`is_excused_miss`).
     # The check holds even after power losses and disk damage, because R counts neither empty
@@ -361,7 +361,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _could_hide_at(oracle: Oracle, dot: Dot, overwrite: MintEvent) -> int:
-    """Return the time in µs at which a node could first see that `overwrite` replaced `dot`."""
+    """Return when (in µs) a node first knew that the write `overwrite` replaced version `dot`."""
     # A context names dots, not puts. If it names only another dot of the put, a node must learn
     # whose dot that was: from that dot's version, or from a mark.
     of = oracle.of(overwrite.key)

@@ -122,7 +122,7 @@ class Witness:
             self._host.violation("storage", text)
 
     def _owns_alone(self, key: bytes) -> bool:
-        """Return whether this node is the key's only owner, in which case it drops its hints."""
+        """Return whether this node is the only owner of `key`, so hinted handoff has no target."""
         host = self._host
         return host.placement.ring.owners(partition_of(key, host.settings.partitions)) == (host.id,)
 
@@ -187,7 +187,7 @@ class Witness:
                 self._host.violation("recovery", text)
 
     def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
-        """Record one put of a request, given its key's states before and after it."""
+        """Record the version that this node created for entry `row` of the put request `mint`."""
         host, put = self._host, (mint.keys[row], mint.put_ids[row], mint.contexts[row])
         host.history.on_minted(host.name, host.now_us, *put, before, after)
 
@@ -198,7 +198,7 @@ class Witness:
             self.record_mint(mint, row, before, after)
 
     def record_inline_mints(self, changes: FastChanges) -> None:
-        """Record the versions that the C fast path created for the current network input."""
+        """Record the versions that the C fast path created for the puts in the last socket read."""
         host, prefix = self._host, self._host.replica.dots.prefix
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
@@ -273,7 +273,7 @@ class Witness:
             host.violation("hints", text)
 
     def _check_handed_over(self, row: LogRow, held: bytes | None) -> None:
-        """Check that an owner had fsynced the state `held` before this node deleted its copy."""
+        """Check that this node deleted its copy `held` of a key only after an owner fsynced it."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         owners = [one for one in nodes if one is not host and one.id in ids]
@@ -290,9 +290,9 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the hinted copy of `key` that this node stored before it became an owner.
+        """Return the state of `key` that this node took for hinted handoff before owning the key.
 
-        Returns None if the node is not an owner, or has already delivered that state.
+        Returns None if the node does not own the key, or has already handed that state off.
         """
         host = self._host
         partition = partition_of(key, host.settings.partitions)
@@ -389,7 +389,7 @@ def has_seen(state: bytes, other: bytes) -> bool:
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
-    """Return whether `after` has a new version whose writer id starts with `prefix`."""
+    """Return whether a writer whose id starts with `prefix` added a version between two states."""
     seen = decode(before).clock if before else EMPTY
     dots = [version.dot for version in decode(after).versions] if after else []
     return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

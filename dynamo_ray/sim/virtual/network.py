@@ -251,7 +251,7 @@ class Stream(asyncio.Transport):
         self.close()
 
     def write_some(self, data: bytes) -> int:
-        """Write as much as the socket buffers accept, like `send`, and return that many bytes."""
+        """Write as much of `data` as the socket buffers hold. Return the count of bytes taken."""
         accepted = data[: max(0, KERNEL_BYTES - self._in_flight)]
         self.write(accepted)
         return len(accepted)

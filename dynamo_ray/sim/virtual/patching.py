@@ -30,7 +30,7 @@ class Patches(ExitStack):
         self.enter_context(patch.multiple(where, **replacements))
 
     def wrap(self, where: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-        """Decorate a replacement for `where.name`, which gets the original as first argument."""
+        """Return a decorator that patches `where.name` to call `decorated(original, *args)`."""
         original = getattr(where, name)
 
         def install(wrapper: Callable[..., Any]) -> None:

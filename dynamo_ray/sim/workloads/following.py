@@ -1,7 +1,7 @@
 """Simulations in which nodes join and leave as Ray machines are added, drained, lost or cut off.
 
-Besides the usual checks, no write with W copies may be lost, no linearizable key may stay blocked,
-and in the end each machine must have one node with its share of the partitions.
+Besides the usual checks, a run checks that no write stored on W nodes is lost, no linearizable key
+stays unavailable, and each machine ends up with one node that has its share of the partitions.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class FollowingRun(Run):
             self.after(for_s / 2, partial(setattr, ray, "has_head", True))
 
     def heal(self) -> None:
-        """Restore all machines, wait until each has one node, and run the recovery phase."""
+        """Restore all machines, wait until each runs a node, and check that no data was lost."""
         self._is_healed = True
         lost_before = self.lost_writes()  # some may still be in flight from a replaced node
         self.ray.heal()

@@ -1,8 +1,8 @@
 """A simulated run in which clients also wait for changes of linearizable keys, and renew TTLs.
 
-A wait that returns counts as a get in the key's history, which must be linearizable. Once the
-faults have ended, no wait may have missed a change, idle waits may cause no requests, and a write,
-an expiry and a delete must each end all waits promptly.
+A completed wait counts as a get in the key's history, which must be linearizable. After the faults
+end, the run checks that no client missed a change, that waiting on an unchanged key causes no
+requests, and that a write, an expiry and a delete each wake all waiting clients promptly.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class WaitingWorkload(ExactWorkload):
             self._problems.append(f"idle waits caused {count} requests in {IDLE_S:g} s")
 
     async def _wake(self, driver: ExactWorker) -> None:
-        """Check that no waiting client missed a change, and that put, delete and expiry wake it."""
+        """Check that waiting clients missed no change, and wake on put, delete and expiry."""
         steps = (Kind.GET, None, 0), (Kind.PUT, b"1", 0), (Kind.DELETE, None, 0)
         calls: list[ExactCall] = []
         for kind, value, ttl_ms in (*steps, (Kind.PUT, b"2", LEASE_MS)):

@@ -25,11 +25,11 @@ class Cipher(Protocol):
         """Encrypt `plain` into TLS records. Return empty bytes if the cipher has failed."""
 
     def decrypt(self, records: bytes, /) -> bytes:
-        """Return the plaintext of the TLS records that these bytes complete."""
+        """Feed in received TLS bytes, and return the plaintext of all records now complete."""
 
 
 class PythonCipher:
-    """A Cipher that uses the methods of `ssl`, which release the GIL and run signal handlers."""
+    """Encrypts and decrypts TLS records via `ssl`, which releases the GIL and handles signals."""
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
@@ -75,5 +75,5 @@ class PythonCipher:
 
 
 def new_cipher(tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Cipher:
-    """Return the fastest cipher for a connection that reads and writes these two buffers."""
+    """Return an object that encrypts and decrypts for `tls`: in C if possible, else in Python."""
     return native_cipher(tls) or PythonCipher(tls, incoming, outgoing)

@@ -1,8 +1,8 @@
-"""TLS on top of an event loop's plain transport.
+"""A TLS transport, layered over an event loop's TCP transport, whose socket C code can also use.
 
-The event loops' own TLS transports hide their buffers, so their sockets cannot be lent to C code.
-This one buffers nothing but an incomplete record, which stays in the cipher. Whoever has the socket
-and the cipher can therefore continue the stream.
+The TLS transports of asyncio and uvloop keep data in private buffers, which the C fast path cannot
+reach. This transport buffers only an incomplete TLS record, inside its Cipher object. The fast path
+therefore needs only the socket and that object to continue the stream.
 """
 
 from __future__ import annotations
