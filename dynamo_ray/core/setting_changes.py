@@ -41,7 +41,7 @@ MAX_STEPS = 10
 
 
 def flat(values: Settings | Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings, or nested arguments of `start`, as a dict with dotted names."""
+    """Flatten Settings, or a nested dict of settings, to dotted names such as {"limits.x": 1}."""
     found: dict[str, Any] = {}
     for name, value in (asdict(values) if isinstance(values, Settings) else values).items():
         if isinstance(value, Mapping):
@@ -52,7 +52,7 @@ def flat(values: Settings | Mapping[str, Any]) -> dict[str, Any]:
 
 
 def nested(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a dict with dotted names as nested arguments of `start`."""
+    """Nest settings by their dotted names: {"limits.x": 1} becomes {"limits": {"x": 1}}."""
     found: dict[str, Any] = {}
     for name, value in values.items():
         group, _, part = name.rpartition(".")
@@ -66,7 +66,7 @@ def differences(old: Settings, new: Settings) -> dict[str, tuple[Any, Any]]:
 
 
 def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
-    """Apply the values `given`, and raise the settings that depend on them and were not given."""
+    """Return `old` updated with `given`, increasing dependent settings that `given` omits."""
     before, chosen = flat(old), flat(given)
     new = before | chosen
 

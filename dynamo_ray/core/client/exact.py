@@ -44,7 +44,7 @@ def is_id_refused(failure: Failure) -> bool:
 
 
 def failures_of(reply: ExactDone | Refused, count: int) -> Sequence[Failure]:
-    """Return the failures among the `count` operations of a request, also if it was refused."""
+    """Return the failed operations in `reply`. If it is a refusal, all `count` have failed."""
     if isinstance(reply, Refused):
         return [Failure(at, reply.code, 0, 0, reply.text) for at in range(count)]
     return reply.failures
@@ -61,21 +61,21 @@ class ExactWrite(NamedTuple):
 
 
 def read_request(keys: Sequence[bytes], kind: int = Kind.GET) -> ClientExact:
-    """Return the request that reads `keys`. `kind` is GET or INSPECT."""
+    """Return a request to read linearizable keys: values (GET) or also metadata (INSPECT)."""
     count, id_ = len(keys), b"" if kind == Kind.GET else bytes(ID_BYTES)
     nothing = [None] * count
     return ClientExact(keys, [int(kind)] * count, nothing, nothing, [0] * count, [id_] * count)
 
 
 class ExactClient:
-    """Gives writes their operation ids, builds their requests, and corrects a wrong clock.
+    """Builds requests for linearizable writes, with timestamped ids that identify retries.
 
-    By default, the timestamps of all ids follow the times that replies report. But a timestamp also
-    dates TTLs and tombstones, so a server must not pass on the error of some other client's clock.
-    With `keeps_own_time`, only the writes for which the caller asks get a corrected timestamp.
+    By default, the timestamps follow the cluster's time, as reported in replies. They also date
+    TTLs and tombstones, so a server must not adopt a time that another client's wrong clock caused.
+    With `keeps_own_time`, only writes begun with `is_corrected` use the cluster's time.
 
-    Without `reports_ended`, owners keep ids until these are too old, which suits keys that are
-    rarely written again.
+    With `reports_ended`, requests tell the owners which ids to forget. Otherwise the owners keep
+    each id until it is too old, which suits keys that are rarely written again.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class ExactClient:
         self._wall_ms = 0
 
     def on_time(self, wall_ms: int) -> None:
-        """With `keeps_own_time`, switch to a new client id if the system clock was set back."""
+        """Take a new client id if operation ids use the local clock and that was set back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -96,11 +96,11 @@ class ExactClient:
         self._wall_ms = wall_ms
 
     def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
-        """Return new ids for `count` writes. Pass them to `end` once they will not be resent."""
+        """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent."""
         return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
 
     def request(self, columns: Sequence[Sequence[Any]], again: bool = False) -> ClientExact:
-        """Return the request for writes, given as the columns of ExactWrite and a column of ids.
+        """Build a write request from parallel lists: one per ExactWrite field, then the ids.
 
         `again` must be True if any of the ids may have reached an owner before.
         """
@@ -111,7 +111,7 @@ class ExactClient:
         return ClientExact(keys, kinds, values, conditions, ttls_ms, ids, settled_ms, again)
 
     def on_reply(self, reply: ExactDone, wall_ms: int, ids: Sequence[bytes] = ()) -> None:
-        """Correct the timestamps of future ids by the cluster's time in the reply to `ids`."""
+        """Adjust the timestamps of future operation ids to the cluster's time in `reply`."""
         is_refused = bool(reply.failures) and any(map(is_id_refused, reply.failures))
         if not self._keeps_own_time:
             self._corrected.learn(reply.clock, wall_ms, is_refused)
@@ -120,14 +120,14 @@ class ExactClient:
             self._corrected.learn(reply.clock, wall_ms, self._generator_of(ids) is self._corrected)
 
     def end(self, ids: Sequence[bytes]) -> None:
-        """Mark the operation ids from one `begin` as finished. Owners may refuse them from now."""
+        """Mark the operation ids of one `begin` call as finished, so owners may refuse retries."""
         if (generator := self._generator_of(ids)) is not None:
             generator.end(ids)
 
     def start(
         self, writes: Sequence[ExactWrite], wall_ms: int, is_corrected: bool = False
     ) -> ClientExact:
-        """Return the request for writes that are sent only once. Pass its reply to `finish`."""
+        """Build a request for writes that will not be retried. Pass the reply to `finish`."""
         ids = self.begin(len(writes), wall_ms, is_corrected)
         return self.request((*zip(*writes, strict=True), ids))
 
@@ -148,12 +148,12 @@ class ExactClient:
 class BatchPolicy(NamedTuple):
     """The rules for when a BatchQueue sends a request, and how large the reply may get.
 
-    Few requests in flight make large batches, which cost less per key. So only `max_fresh` may be
-    younger than `fresh_s`. Older ones do not count, so that a hung owner delays no other keys.
+    Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
+    in flight. Those older than `fresh_s` do not count, so that a hung owner delays no other keys.
 
-    Callers that were just answered are likely to come again. If there were `min_gathered` or more,
-    the next request waits for them: for `gather_share` of the last request's duration, and at most
-    for `max_gather_s`.
+    A caller that gets a reply often sends another operation at once. So if `min_gathered` or more
+    operations were just answered or are queued, the next request waits for that many. It waits up
+    to the fraction `gather_share` of the last request's duration, and at most `max_gather_s`.
     """
 
     max_reply_bytes: int
@@ -176,7 +176,7 @@ class Batch(Generic[R]):
 
 
 class BatchQueue(Generic[R]):
-    """Operations that wait to be sent together. For writes, `value_of` returns a row's value."""
+    """A queue of operations to send in batches. `value_of` extracts a queued write's value."""
 
     def __init__(
         self,
@@ -206,7 +206,7 @@ class BatchQueue(Generic[R]):
         return opens_at is not None and opens_at <= now
 
     def take(self) -> list[R]:
-        """Remove and return as many rows as fit into one request."""
+        """Remove and return as many queued operations as fit into one request."""
         most = max(1, self._policy.max_reply_bytes // (self._value_bytes + 1))
         count = min(most, MAX_KEYS, self._limits.batch_keys, len(self.rows))
         if self._value_of is None:

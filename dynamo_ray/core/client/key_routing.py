@@ -33,7 +33,7 @@ def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]
 
 
 def _beside(ring: Ring, coordinators: Sequence[MemberRecord]) -> dict[NodeId, list[str]]:
-    """Divide each machine's coordinators among its nodes."""
+    """Map each storage node to the names of its share of the coordinators on its machine."""
     names: dict[str, list[str]] = {}
     for record in coordinators:
         names.setdefault(record.machine, []).append(record.name)

@@ -33,9 +33,10 @@ LATE_BURST = 12
 
 
 class Choice(NamedTuple):
-    """The names of the coordinators to connect to.
+    """The names of the coordinators that a client should connect to.
 
-    Requests go to those in `near`, or else to those in `far`. `extra` serve only certain keys.
+    Requests go to those in `near`, or else to those in `far`. A coordinator in `extra` gets only
+    the requests that are routed to it because of their keys.
     """
 
     near: list[str]
@@ -98,7 +99,7 @@ class Locality:
         return self._failed_at.pop(name, None) is not None or is_quickest
 
     def on_operations(self, count: int, now: float) -> bool:
-        """Count operations. Return True if their rate has just become enough to route by key."""
+        """Count operations. Return True if the client just got busy enough to route by key."""
         if now > self._counted_from + 1:
             self._operations, self._counted_from = 0, now
         self._operations += count

@@ -1,8 +1,8 @@
 """The state machine of a lock's holder. A lock is a linearizable key with a TTL.
 
-The machine asks for one request at a time. Every write is conditional, either on the key's absence
-or on a version that was seen with this holder's value, so it cannot touch another's lock. The lease
-is counted from before the request that was confirmed last (rule lock-ends-first).
+The state machine issues one request at a time. Every write is conditional, either on the key's
+absence or on a version that was seen with this holder's value, so it cannot touch another holder's
+lock. The lease runs from when the last confirmed write was issued (rule lock-ends-first).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Loss(Enum):
 
 
 class LockMachine:
-    """Takes a lock once, renews it and releases it. `value` must be unique to this machine."""
+    """The state machine that takes, renews and releases a lock once, as the unique id `value`."""
 
     def __init__(self, value: bytes, terms: Terms) -> None:
         self.value, self.terms = value, terms

@@ -87,7 +87,7 @@ def mask_rejections(reply: ExactDone) -> ExactDone:
 
 
 def is_stored(reply: ClientReply) -> TypeGuard[PutDone]:
-    """True if `reply` reports stored puts, and no failure that another attempt could avoid."""
+    """True if `reply` confirms at least one put, and reports no failure worth retrying."""
     return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
 
 

@@ -28,7 +28,7 @@ W = TypeVar("W", bound=Hashable)
 
 
 def is_newer(version: int, after: int) -> bool:
-    """True if a key that shows `version` has changed since `after`. An absent key shows 0."""
+    """True if a key now at `version` (0 if absent) has changed since it had version `after`."""
     return version > after or (after > 0 and version == 0)
 
 
@@ -60,7 +60,7 @@ class Waits(Generic[W]):
 
     @property
     def reads_at(self) -> float:
-        """The time from which `take_reads` should be called."""
+        """The time at which the next read of a watched key is due, or infinity if none is."""
         return self._due.earliest if self._reads < MAX_READS else inf
 
     def add(self, key: bytes, after: int, waiter: W, now: float) -> None:
@@ -149,7 +149,7 @@ class Waits(Generic[W]):
 
     @property
     def polls_at(self) -> float:
-        """The time from which `take_poll` should be called."""
+        """The time at which to send the next long poll for key changes, or infinity for never."""
         if not self._subscription.wants_poll:
             return inf
         return max(self._retry_at, 0.0 if self._subscription.has_updates else self._repeat_at)
@@ -170,7 +170,7 @@ class Waits(Generic[W]):
         return True
 
     def on_unsubscribed(self, now: float) -> None:
-        """Read all watched keys again, because no coordinator watches them."""
+        """Schedule a read of every watched key after losing the subscription at a coordinator."""
         self._retry_at = now + self._backoff.next_s()
         self._on_notices(self._subscription.reset(), now)
 

@@ -47,12 +47,15 @@ class ConcurrencyLimit:
 
     @property
     def light_room(self) -> int:
-        """The work, in bytes, that may still start before half of the limit is in use."""
+        """The work, in bytes, that may start before half of the concurrency limit is in use."""
         return (self.size - 1) // 2 - self.in_progress
 
     @property
     def inline_keys(self) -> int:
-        """The number of keys that C code may have in flight. It grows with the round trip."""
+        """The limit on keys in flight for small requests on the coordinator's fast path in C.
+
+        The limit grows with the round-trip time to the storage nodes.
+        """
         trip_s = min(FAR_S, max([NEAR_S, *self._min_rtt_s.values()]))
         return int(TARGET_QUEUED / KEY_COST * trip_s / NEAR_S)
 

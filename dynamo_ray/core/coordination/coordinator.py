@@ -74,10 +74,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
-        """Return the limits within which C code may serve this client without calling Python.
+        """Return the limits within which the C fast path may serve `client` without Python.
 
-        Within them, requests affect neither the concurrency limit nor the fair queue. So their
-        order does not matter, and `on_inline_ended` needs only totals.
+        Requests within these limits affect neither the concurrency limit nor the fair queue. So
+        their order does not matter, and only their totals are reported, to `on_inline_ended`.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):
@@ -114,7 +114,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self.on_room(now, request.wall_ms)
 
     def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
-        """Start queued requests, after the fast path has finished one."""
+        """Start queued requests, because a fast-path request has finished and freed capacity."""
         if not self._fairness.waiting:
             return []
         self._now, self._wall_ms = now, wall_ms
@@ -130,8 +130,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Record the stale replicas that gets on the fast path have found.
 
-        `keys` has each key whose repair is delayed, with its size. `missed_ms` has the ages of the
-        writes that answers have missed.
+        `keys` has a (key, size in bytes) for each key that needs a delayed read repair. `missed_ms`
+        has the age of each write that was missing from a reply to a client.
         """
         for key, size in keys:
             self.delayed_repairs.add(key, size)

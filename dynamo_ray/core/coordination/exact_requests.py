@@ -297,7 +297,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
 def _failure_of_all(message: NodeReply, count: int, kinds: Sequence[int]) -> list[Failure]:
     """Return one failure per operation sent, for an owner's refusal or malformed reply.
 
-    `count` is the number of those operations, and `kinds` are those in the client's request.
+    `count` operations were sent. `kinds` has the types of the operations in the client's request.
     """
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):

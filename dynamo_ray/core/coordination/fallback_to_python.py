@@ -1,4 +1,4 @@
-"""The data with which a coordinator's fast path hands a request over to the state machines."""
+"""The data that a coordinator's C fast path exchanges with Python, e.g. to hand over requests."""
 
 from __future__ import annotations
 
@@ -29,15 +29,14 @@ class FastPathRequest:
 
 
 class Allowance(NamedTuple):
-    """The limits within which C code may begin and answer requests without the state machine.
+    """The limits within which a coordinator's fast path in C may serve requests without Python.
 
-    `weight` and `requests` limit the bytes and number of unanswered requests, of all clients
-    together.
+    `weight` and `requests` limit the bytes and the number of all clients' unanswered requests.
 
-    A request is *small* if it weighs at most `small_weight` for each key, and its client's small
-    requests have at most `small_keys` keys. Those do not count against `weight`. One with several
-    keys starts only while all of them have fewer than `all_small_keys`. Small requests that find
-    no room wait in the backlog, which holds `backlog_keys`.
+    *Small* requests do not count against `weight`. A request is small if it has at most
+    `small_weight` bytes per key, and its client's small requests total at most `small_keys` keys. A
+    small request with several keys starts only while all clients' small requests total fewer than
+    `all_small_keys` keys. Small requests that cannot start wait in a queue of `backlog_keys` keys.
     """
 
     weight: int

@@ -32,8 +32,9 @@ class MintedKeys:
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
         """Store the per-key results from the first node that assigned versions to these puts.
 
-        Returns True if duplicate-put markers were added, which that node then needs too. `w` is the
-        write quorum. `may_repeat` is True if a second node may apply the same puts.
+        `w` is the write quorum. If a second node may apply the same puts (`may_repeat`, or a
+        retry), the states are marked as possible duplicates. Returns True if that changed the
+        states, which must then be sent to the first node too.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.

@@ -211,7 +211,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the healthy owners, plus as many fallback replicas as the write quorum needs."""
+        """Count the healthy nodes for this put: owners, plus fallbacks up to W unless strict."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
@@ -299,7 +299,7 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Reassign fallback replicas whose owners have acked to owners that still lack a copy."""
+        """Reuse each fallback replica whose owner acked after all, for an owner without a copy."""
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []
         idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)

@@ -30,7 +30,7 @@ class QuorumRead:
         return len(self.replies) >= self._quorum
 
     def on_end(self, result: CallResult | None) -> None:
-        """Count an owner's reply, or end the attempt if `result` is anything else."""
+        """Count an owner's reply to the quorum read. A failure or invalid reply ends the read."""
         if not isinstance(result, FetchedExact) or len(result.read_replies) != len(self.rows):
             self.is_over = True
             return

@@ -73,7 +73,7 @@ class Speculation:
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record that the fast path sent `mints` writes to `node`, with the latencies `took_s`."""
+        """Record the number (`mints`) and latencies of the fast path's writes to `node`."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         self._sample(node, took_s)
 

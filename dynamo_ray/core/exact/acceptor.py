@@ -159,10 +159,10 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def effective_meta(self, partition: int) -> PartitionMeta:
-        """Return the partition's metadata as it will be once the node has logged that it may vote.
+        """Return the partition's metadata, including a right to vote that is not yet logged.
 
-        A new node, or the target of a transfer, has all of its replica's votes before it can log
-        that.
+        A new node, or the target of a transfer, holds all Paxos state of its replica before it can
+        log its right to vote.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -331,11 +331,11 @@ class Acceptor:
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """True if the value's age is a wall-clock estimate, which alone must not expire it."""
+        """True if the start of the key's TTL is only estimated, so expiry needs other owners."""
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """Correct a TTL's estimated start to the time that a majority reports, if that is later."""
+        """Advance the estimated start of a key's TTL to `seen_ms`, which a majority reported."""
         first = self.ttl_started_at.get(place)
         if type(first) is Estimate:
             self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
@@ -347,9 +347,9 @@ class Acceptor:
                 self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
 
     def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
-        """Delete each register that holds no value and whose accepted ballot is the given one.
+        """Delete the registers at `places` that hold no value and were accepted at `ballots`.
 
-        The partition's GC watermark takes over the register's promise, operation ids and version.
+        The partition's metadata keeps their highest promise, operation id and version (watermark).
         """
         rows: list[Row] = []
         watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}

@@ -119,7 +119,7 @@ class VoteRecovery:
 
     @property
     def needed(self) -> int:
-        """The number of other owners to copy lost votes from, to overlap every majority."""
+        """The number of owners that vote recovery must read so as to overlap every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:

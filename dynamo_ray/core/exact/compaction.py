@@ -1,8 +1,9 @@
 """Removes a partition's tombstones of exact keys with only a majority of its owners.
 
-An owner that is down may hold values that have been deleted since. Normally their tombstones wait
-for it. A compaction replaces all of them with one ballot, the *cutoff*: an owner that has no
-register for a key then answers as if it had accepted a tombstone under that ballot.
+An owner that is down may hold values that have been deleted since. Normally the tombstones are kept
+until that owner is back. A compaction replaces all the tombstones with one ballot, the *cutoff*: an
+owner that has no register for a key then answers as if it had accepted a tombstone under that
+ballot.
 
     1. Each reachable owner promises the cutoff for all keys, and lists its accepted ballots.
     2. Every key on which the lists differ is written to all of these owners again (removal.py).

@@ -122,7 +122,7 @@ def shown_version(content: bytes) -> int:
 
 
 def history_of(content: bytes) -> tuple[bytes, int]:
-    """Return the greatest operation id that an encoded content has seen, and its version."""
+    """Return (highest operation id seen, version number) from an exact key's encoded content."""
     if not content:
         return NO_ID, 0
     _, version, _, _, latest, count = HEAD.unpack_from(content)

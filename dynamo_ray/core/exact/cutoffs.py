@@ -1,8 +1,8 @@
-"""Begins and answers compactions, which remove tombstones while an owner is down (compaction.py).
+"""Runs a node's part in compactions, which remove tombstones while an owner is down.
 
-A cutoff (the ballot that replaces the tombstones) is stored in a form that earlier releases ignore.
-So a node takes part only once all nodes support it, and its data directory is marked with the
-feature level.
+A compaction (compaction.py) replaces the tombstones with one ballot, the *cutoff*. Earlier releases
+ignore a stored cutoff, so deleted values could return. A node therefore takes part only once all
+nodes support cutoffs, and its data directory is marked with that feature level.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Compactor:
 
     @property
     def is_wanted(self) -> bool:
-        """True if the server should enable compactions as soon as it can."""
+        """True if compaction (tombstone removal with an owner down) is needed but not enabled."""
         return not self.is_enabled and (self._is_asked or bool(self._acceptor.cutoffs))
 
     def on_ring(self, ring: Ring) -> None:

@@ -136,7 +136,7 @@ class GarbageCollector:
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
-        """Begin the compactions of partitions that have needed one for a while."""
+        """Start due compactions, which remove tombstones without an owner or later update it."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
             self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)
@@ -174,7 +174,7 @@ class GarbageCollector:
         return has_all and partition in self._acceptor.cutoffs
 
     def _blocked(self) -> set[int]:
-        """Return the partitions whose tombstones cannot be removed, or could not the last time."""
+        """Return the partitions in which tombstone removal is impossible now or last failed."""
         ids = [*self._backoffs, *(id_ for id_ in self._queues if not self._may_try(id_))]
         return {partition for partition, kind in ids if kind is Garbage.TOMBSTONE}
 
@@ -228,10 +228,10 @@ class GarbageCollector:
                 self._queues.setdefault((partition, kind), {})[key] = None
 
     def _examine(self, partition: int, key: bytes) -> tuple[Garbage | None, int, int]:
-        """Return what kind of garbage a register will become, or None, and two delays in ms.
+        """Return (the kind of garbage that a key will become or None, due_in_ms, extra_wait_ms).
 
-        The first is the time until it is garbage, which may be negative. The second is how much
-        longer this node waits, so that another owner can remove it first.
+        `due_in_ms` is the time until the key is garbage, and may be negative. This node then waits
+        `extra_wait_ms` longer, so that another owner can remove the key first.
         """
         acceptor = self._acceptor
         register = acceptor.registers.maps[partition].get(key) if key != META_KEY else None
@@ -265,7 +265,7 @@ class GarbageCollector:
         return self._ranks[partition]
 
     def _dequeue(self, kind: Garbage, most: int) -> list[KeyRef]:
-        """Take up to `most` keys from the queues whose removal can succeed now."""
+        """Dequeue up to `most` keys to collect, from partitions where removal can succeed now."""
         places: list[KeyRef] = []
         for id_ in [id_ for id_ in self._queues if id_[1] is kind]:
             if len(places) >= most:

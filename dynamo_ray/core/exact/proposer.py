@@ -219,7 +219,7 @@ class Proposer:
         return make_ballot(ids, self._number, self._me)
 
     def on_promised(self, ballot: bytes) -> None:
-        """Make sure that later ballots exceed one that an owner has promised."""
+        """Make this proposer's future ballots exceed `ballot`, which an owner has promised."""
         self._number = max(self._number, ballot_counter(ballot))
 
     def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:

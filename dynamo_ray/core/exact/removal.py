@@ -8,9 +8,9 @@
 
 A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
 
-If another owner has a later value, the round writes that back, so that this node's register is
-up to date and does not come up again. Nothing is retried here: every key goes back to the garbage
-collector. Clients' operations do not wait for these rounds, and win with their later ballots.
+If another owner has a later value, the round writes that back, so that this node's register is up
+to date and is not selected for removal again. The garbage collector, not this module, retries
+failed keys. Clients' operations do not wait for these rounds, and preempt them with higher ballots.
 """
 
 from __future__ import annotations
@@ -100,12 +100,15 @@ class Remover:
         """A tombstone may be removed if the key's last write was before this wall time."""
 
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
-        """Return and clear {(partition, kind of garbage): whether all finished removals failed}."""
+        """Return and clear the results of garbage removals since the last call.
+
+        Each (partition, kind of garbage) maps to True if all of its finished removals failed.
+        """
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes
 
     def take_repaired(self) -> list[tuple[int, bytes, bool]]:
-        """Return the partition and key of each repair that has ended, and whether it succeeded."""
+        """Return and clear (partition, key, succeeded) for each key that `repair` has finished."""
         repaired, self._repaired = self._repaired, []
         return repaired
 
@@ -121,7 +124,7 @@ class Remover:
         return self._send(Garbage.DISPUTED, PaxosPhase.READING, nodes, items)
 
     def on_ring(self, ring: Ring) -> None:
-        """Abandon all rounds, because their keys may no longer have the same owners."""
+        """Abandon all garbage-removal Paxos rounds, as the keys' owners may have changed."""
         self._ring = ring
         self._acceptor.registers.changed.update(dict.fromkeys(sorted(self._running)))
         self._batches.clear()
@@ -131,7 +134,7 @@ class Remover:
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
     ) -> list[Effect]:
-        """Begin to remove these keys, except those that are no longer garbage of this kind."""
+        """Start to remove the keys at `places` that are still garbage of the given `kind`."""
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
         by_partition: dict[int, list[KeyRef]] = {}
@@ -201,7 +204,7 @@ class Remover:
         return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
 
     def is_old(self, content: bytes) -> bool:
-        """Return whether a content is a tombstone whose writes can no longer be retried."""
+        """Return whether `content` is a tombstone so old that no write to it can be retried."""
         is_tombstone = bool(content) and not has_value(content)
         return is_tombstone and last_write_ms(content) < self.old_before_ms
 

@@ -1,4 +1,4 @@
-"""An owner's watches of exact keys, on behalf of coordinators (core/coordination/watches.py).
+"""Tracks, at an owner, the linearizable keys that coordinators watch (coordination/watches.py).
 
 A watch ends as soon as this node's register does not show the watched version, the value's lifetime
 is over, or the node cannot vote on the key. It does not matter whether the register is committed.
@@ -31,7 +31,7 @@ class OwnerWatches:
 
     @property
     def has_changes(self) -> bool:
-        """Whether `on_changed` should be called."""
+        """Whether the register of a watched key has changed since the last `on_changed` call."""
         return bool(self._registers.touched)
 
     def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[Reply | Wake]:

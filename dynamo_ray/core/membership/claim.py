@@ -126,7 +126,7 @@ def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list
 
 
 class _Flow:
-    """The flow network of `distribute`: each node's replicas, and who else may take them."""
+    """A flow network that spreads partition replicas over the nodes allowed to own them."""
 
     def __init__(self, arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> None:
         self._arcs = arcs
@@ -141,7 +141,7 @@ class _Flow:
         self._edges = [self._edges_of(member) for member in range(len(due))]
 
     def balance(self) -> None:
-        """Shift replicas along augmenting paths from full nodes to emptier ones, until even."""
+        """Even out the nodes' loads by moving replicas along augmenting paths."""
         ranks = sorted(map(self._rank, range(len(self._excess))))
         settled: list[int | None] = [None] * len(ranks)
         while ranks and ranks[-1][0] - ranks[0][0] > self._unit:
@@ -165,7 +165,7 @@ class _Flow:
         return self._excess[member], member
 
     def _edges_of(self, source: int) -> dict[int, int]:
-        """Map each node that may take a replica from `source` to the first such replica group."""
+        """Return {node that may take a replica from `source`: index of that replica's group}."""
         edges: dict[int, int] = {}
         for arc in self._arcs_of[source]:
             for target in self._arcs[arc][1]:

@@ -61,7 +61,7 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a view that removes a node, and keeps its machine from getting one automatically."""
+    """Return a view update that removes `node` and bars automatic new nodes on its machine."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
@@ -107,21 +107,21 @@ class Follower:
             self.journal, self.changed_at = journal, now
 
     def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
-        """Return whether the leader has left the pool or stopped writing the journal."""
+        """Return whether to take over automatic scaling, as its leader has left or is inactive."""
         return (
             self.journal.leader not in coordinators
             or now - self.changed_at > self._leader_timeout_s
         )
 
     def renewed(self) -> Journal:
-        """Return the next version of the shared decision journal, led by this coordinator."""
+        """Return the next version of the journal of node changes, with this member as leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
         return replace(journal, version=journal.version + 1, leader=self._me)
 
     def needs_statuses(self, seen: Observation) -> bool:
-        """Return whether a node may have to change, so that `decide` needs the nodes' statuses."""
+        """Return whether nodes may need adding or removing, so their statuses must be fetched."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
         has_work = self.renewed().has_work or bool(_temporary(seen))
@@ -187,8 +187,8 @@ def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
 class _Round:
     """One round of decisions to add, drain or replace nodes, from one observation of the cluster.
 
-    `_lost` holds the nodes that have been gone for the set time, and `_late` the new nodes that
-    other changes no longer wait for.
+    `_lost` holds the nodes that have been gone long enough to be replaced. `_late` holds the new
+    nodes that are so slow to start that other changes no longer wait for them.
     """
 
     journal: Journal
@@ -318,7 +318,7 @@ class _Round:
         return [one for one in self._seen.members.values() if one.node in self.journal.emptying]
 
     def _is_kept(self, node: Member) -> bool:
-        """Return whether to stop draining `node`: its machine is back, or it was given a weight."""
+        """Return whether to stop draining `node`, as its machine stays and it should hold data."""
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
         return has_weight and self._seen.stays(node.machine) and not self._is_ending(node)
 
@@ -450,8 +450,8 @@ class _Round:
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
         """Return why the replacement of `old` must wait, or "". If `old` is back, drain it first.
 
-        The decision cannot be cancelled, because a former leader may still publish it. Moving the
-        data to the replacement leads to the same ring, and loses nothing that only `old` has.
+        A replacement cannot be cancelled, as a formerly leading coordinator may still publish it.
+        Draining into the new node leads to the same ring, and loses nothing that only `old` has.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

@@ -105,9 +105,9 @@ class Observation:
         return self.is_unused(node) and holds_nothing(self.statuses[node.name])
 
     def other_owners(self, node: Member) -> list[Member]:
-        """Return the other owners of a node's partitions.
+        """Return the nodes that share a partition with `node`.
 
-        If it has none, return all owners, because any of them may just have given it one.
+        If there are none, return all other owners, as any may just have sent `node` a partition.
         """
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}

@@ -1,6 +1,6 @@
-"""The transfers that empty draining machines while the ring cannot be balanced.
+"""Chooses where to move the replicas of draining machines when a full rebalance must wait.
 
-A balanced ring would give slots to nodes that are down, or are about to be replaced.
+A full rebalance must wait if it would give replicas to nodes that are down or about to be replaced.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Choose a new node for each replica in `slots` whose partition has W live copies.
+    """Return {replica: target node} for those `slots` whose partition has W live copies.
 
-    The chosen node is up, and its machine has no other copy, even after the replacement `ending`.
+    Each target is up, on a machine that has no other copy of the partition and gets none from the
+    pending node replacement `ending`.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

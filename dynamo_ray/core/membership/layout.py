@@ -33,7 +33,7 @@ def with_owner(row: Row, copy: int, node: int) -> Row:
 
 
 class Layout:
-    """The owners of each partition. Per-node lists end with an entry for unassigned replicas."""
+    """Each partition's owners, for rebalancing. In per-node lists, the last entry is "no node"."""
 
     def __init__(
         self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]

@@ -56,7 +56,7 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Shift a cluster config's revision to its bits in a membership record's revision number."""
+    """Encode the cluster config's revision as a bit field of a membership record's `revision`."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 
@@ -66,7 +66,7 @@ def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
 
 
 def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
-    """Return whether all `nodes` agree on a revision of the config other than this one."""
+    """Return whether all `nodes` publish one config revision, and it is not `config_revision`."""
     published = published_configs(nodes)
     return len(published) == 1 and config_bits(config_revision) not in published
 
@@ -78,7 +78,7 @@ def level_from_status(status: Mapping[str, object]) -> int:
 
 
 class Levels:
-    """The feature levels of the storage nodes, as published or as inferred from their status."""
+    """Tracks which features each storage node's release supports (its feature level)."""
 
     def __init__(self) -> None:
         self._from_status: dict[tuple[NodeId, bytes], int] = {}

@@ -130,7 +130,7 @@ def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list
 
 
 def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
-    """Return a warning if all replicas are on one machine, or "". `machines` has each node's."""
+    """Return a warning if `machines`, which has each node's machine, are all the same, or ""."""
     if copies < 2 or len({*machines}) > 1:
         return ""
     return f"all {copies} copies share one machine; for several, create a cluster with --spread"

@@ -58,8 +58,8 @@ def pool_size(nodes: int) -> int:
 def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict[str, str]:
     """Return {coordinator: its machine, or "" for any} for a cluster with these storage nodes.
 
-    On several machines, each node has a coordinator beside it. A single machine has two, or
-    `pool_size` if the cluster was created with `nodes_per_machine`.
+    On several machines, each node gets one coordinator on its machine. A one-machine cluster gets
+    two coordinators, or about one per two nodes if it was created with `nodes_per_machine`.
     """
     if len({node.machine for node in nodes}) < 2:
         count = pool_size(len(nodes)) if nodes_per_machine else MIN_POOL

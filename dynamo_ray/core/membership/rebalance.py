@@ -81,7 +81,7 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Swap a planned move for another, if nodes then head the preference lists more evenly."""
+    """Swap a planned replica move for another, if that spreads the role of first owner better."""
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
     gap = firsts[source] - firsts[taker] if copy else firsts[taker] - firsts[source]
@@ -102,7 +102,11 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 
 
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
-    """Count the partitions that the nodes `partners` share with `source`, minus with `taker`."""
+    """Return the cost of moving a replica from `source` to `taker`, given its co-owners.
+
+    The cost is how many more partitions the co-owners (`partners`) share with `source` than with
+    `taker`. A low cost keeps distinct owner lists few, which helps batching.
+    """
     old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
 
@@ -114,7 +118,10 @@ def _keep_positions(before: Row, after: Row) -> Row:
 
 
 class _Relief:
-    """Moves replicas from nodes `surplus` or more above their share to nodes `deficit` below."""
+    """Moves replicas directly from nodes that own too many to nodes that own too few.
+
+    A giving node is at least `surplus` above its fair share, and a taker at least `deficit` below.
+    """
 
     def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
         self._layout, self._surplus, self._deficit = layout, surplus, deficit
@@ -132,7 +139,7 @@ class _Relief:
             takers = [taker for taker in takers if self._take(taker)]
 
     def _take(self, taker: int) -> bool:
-        """Move the most suitable replicas to the node `taker`. Return whether it needs more."""
+        """Move replicas to the underloaded node `taker`. Return whether it should take more."""
         layout = self._layout
         found = {*islice(self._near(taker), self._sample), *islice(self._any(taker), self._sample)}
         if not found:

@@ -66,7 +66,7 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Format a release for display. Add `level` if only that tells it from the release `beside`."""
+    """Format `version`, adding its feature `level` if the release `beside` differs only in that."""
     is_ambiguous = version == beside[0] and level != beside[1]
     return f"{version} (level {level})" if is_ambiguous else version
 

@@ -148,7 +148,7 @@ def unknown_kind(kind: int) -> str:
 
 
 def register(request: type[Any], reply: type[Any], check: Callable[[Any], None]) -> None:
-    """Add an add-on's request and reply. `check` raises BadMessageError for an invalid request."""
+    """Register an add-on's message classes. `check` raises BadMessageError for a bad request."""
     for cls in request, reply:
         assert cls.KIND not in _BY_KIND
         _BY_KIND[cls.KIND], _GETTERS[cls] = cls, _getter(cls)

@@ -6,8 +6,8 @@ must have: 0 means that the key must be absent, and None accepts any version.
 The Redis server in a coordinator also uses the negative conditions and some kinds of its own. A
 node below the feature level REDIS refuses those conditions, and treats SET as a PUT.
 
-Nodes of those releases treat any kind that they do not know as a PUT. So a request with a later
-kind has an extra field, `Operate.level`, which makes them reject it.
+Nodes of old releases would run any unknown kind as a PUT. To prevent that, a request with a newer
+kind has an extra field, `Operate.level`, which makes those nodes reject the request.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ LATER_KINDS = {kind: one.level for kind, one in OPERATIONS.items() if one.level 
 
 
 def level_of(kinds: Iterable[int]) -> int:
-    """Return the feature level that nodes need for these operations, or 0 if none is checked."""
+    """Return the feature level that a request with these operation `kinds` must declare, or 0."""
     return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 

@@ -77,7 +77,7 @@ class Subscription(Generic[P]):
         return self._poll(self._subscriber, self._number, is_first, *columns)
 
     def is_open(self, number: int) -> bool:
-        """False if this poll was sent before the last `reset`, so that its outcome is void."""
+        """Return whether long poll `number` still awaits its reply. `reset` voids all polls."""
         return number in self._open
 
     def on_notices(self, number: int, notices: Notices) -> list[Watch]:
@@ -95,7 +95,7 @@ class Subscription(Generic[P]):
         return ended
 
     def reset(self) -> list[Watch]:
-        """End and return all watches, because the member may have lost them or a notification."""
+        """End and return all watches, as the polled server may have lost some or their updates."""
         ended = [*(watch for watch in self._sent if watch not in self._ends), *self._adds]
         self._open, self._sent, self._adds, self._ends = set(), {}, Queue(), Queue()
         return ended

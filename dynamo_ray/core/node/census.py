@@ -1,8 +1,8 @@
-"""Counts a node's live keys for its status: those that are neither deleted nor expired.
+"""Counts a node's live keys (neither deleted nor expired) for its status report.
 
-Writes do nothing for it in Python, and a C table counts its tombstones as it changes. Everything
-else is scanned when the count is asked for. A scan ends after a fixed effort, and the rest is
-then estimated: keys are spread by their hashes, so the partitions scanned so far are a fair sample.
+The C hash table keeps a running count of its tombstones, but Python code counts nothing on writes.
+Other dead keys are found by a scan on demand. The scan has a fixed CPU budget, and extrapolates to
+the remaining keys: keys are spread by their hashes, so the scanned partitions are a fair sample.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class LiveKeys(NamedTuple):
 
 
 class Census:
-    """Counts the live keys of `maps`. `scan` is `scan_states` or `scan_registers`."""
+    """Counts a node's live keys. `scan` counts the deleted or expired keys of one partition."""
 
     def __init__(self, maps: Sequence[States], scan: Callable[[States, int], Tally]) -> None:
         self._maps, self._scan = maps, scan

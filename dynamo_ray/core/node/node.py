@@ -303,7 +303,7 @@ class Node:
         self._is_quiet = False
 
     def on_inline_logged(self, changes: FastChanges) -> int:
-        """Record writes that the C code has logged and acknowledged. Return their log position."""
+        """Record writes that the fast path has logged and acked. Return their log position."""
         self._appended = self.replica.queue.next
         self.replica.on_logged(changes, self._appended)
         return self._appended
@@ -537,7 +537,7 @@ class Node:
 
 
 def _refuse_unknown(to: ReplyTo, message: Never) -> list[Effect]:
-    """Refuse a message that is no request. As with `assert_never`, mypy reports a missing case."""
+    """Refuse a message of unknown type. `Never` makes mypy report any unhandled request type."""
     return [Reply(to, UNKNOWN_REQUEST)]
 
 

@@ -1,8 +1,8 @@
-"""Divides a machine's time among the nodes that transfer partitions (sources), without messages.
+"""Computes each sending node's share of the rate limit for partition transfers, without messages.
 
-Each machine has time for one source's requests, whether it sends or receives them. All sources know
-the pending transfers from the view, so each can compute its own part. Transfers between different
-machines thus run in parallel, whereas the nodes of one machine share its time.
+All transfers from or to one machine share the time budget of a single sender. Every sender knows
+the pending transfers from the membership view, and so can compute its own share. Transfers that
+have no machine in common run in parallel at the full rate.
 """
 
 from __future__ import annotations

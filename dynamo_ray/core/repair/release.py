@@ -2,8 +2,8 @@
 
 The target may be lost, or lose its disk, after it has committed the transfer. The source's copy can
 then be the only one. So once the new owner is published, the source repeats the `CommitTransfer`.
-The target confirms it only if it knows of the change, and has not restarted since it stored the
-data.
+The target confirms only if it knows that it is the new owner, and has not restarted since it stored
+the data.
 
 With that confirmation the source deletes its copy (transfer_target.py). If the target cannot
 confirm, or has left the cluster, the source delivers the copy to the partition's owners as hints

@@ -87,7 +87,7 @@ class TransferTarget:
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def must_keep(self, partition: int) -> bool:
-        """Return whether to keep the data of `partition`, as when this node owns or receives it."""
+        """Return whether cleanup must spare `partition`, e.g. as this node owns or receives it."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:

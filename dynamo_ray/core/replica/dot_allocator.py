@@ -51,10 +51,10 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Give the next version of `key` a new writer id if a change brought back an old one.
+        """Flag `key` for a new writer id if a merge restored one that this node had retired.
 
-        `before` and `after` are the key's states around the change. Writing under a writer id that
-        this node had stopped using could repeat a dot.
+        `before` and `after` are the key's states around the merge. The node has forgotten the
+        retired id's counter, so writing under that id could give two versions the same dot.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

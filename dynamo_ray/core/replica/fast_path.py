@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.effects import Persist
 
 
 class Serving(IntEnum):
-    """The requests that a node lets C code answer while the event loop waits."""
+    """The kinds of request that a node's fast path in C may now answer without calling Python."""
 
     REFUSED = 0
     WRITES_ONLY = 1  # a read could show a change that is not in the log yet
@@ -24,7 +24,8 @@ class Serving(IntEnum):
 class FastChanges(Protocol):
     """The fast path's changes to keys, as parallel sequences with one item per change.
 
-    The first five are those of `Changes`. `records` and `hints` are the columns of the log record.
+    `partitions`, `keys`, `before`, `after` and `owners` are as in `Changes`. `records` and `hints`
+    hold what is written to the log.
     """
 
     @property

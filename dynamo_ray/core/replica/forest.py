@@ -61,7 +61,7 @@ class Hasher:
         return [one for one in buckets if stale[one[0]]], self.scan_cost(len(buckets))
 
     def scan_cost(self, keys: int) -> int:
-        """Estimate the CPU cost of scanning the next slice, if `keys` keys are left."""
+        """Estimate the CPU cost of the next `find_stale` call, with `keys` keys left to scan."""
         return min(COST_PER_SLICE, MIN_COST_PER_SLICE + COST_PER_SLICE * keys // self.slice_keys)
 
     def entries(

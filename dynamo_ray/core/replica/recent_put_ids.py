@@ -57,7 +57,7 @@ class RecentPuts:
 
     @property
     def room(self) -> int:
-        """The number of put ids that fit before `enforce_limit` forgets the older ones."""
+        """The number of put ids that can be added before the size limit evicts older ids."""
         return (self._max_size + 1) // 2 - len(self._young)
 
     def enforce_limit(self) -> None:

@@ -119,7 +119,7 @@ class PrefixListing:
         return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Drop from `held` the deleted keys whose tombstones `node` has compacted away."""
+        """Drop from the listing `held` the keys that `node` deleted and keeps no tombstone for."""
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
         present = {key for key, summary in rows if summary_from(summary).ballot}

@@ -1,8 +1,8 @@
 """Builds the state that overwrites a key's current values with those from a backup.
 
-A backup's own versions cannot do that, because later writes have replaced them: every merge would
-drop them again. So their values get new dots, under a clock that covers everything that was read.
-Each copy of the key then loses its old versions as it would to a put, however it gets the state.
+Merges would drop the backup's original versions, because later writes have replaced them. So the
+backup's values get new dots, under a clock that covers the key's current state as it was read. Any
+replica that merges the new state, by whatever route, drops its old versions as it would for a put.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ def live_versions(state: bytes | None, now_ms: int) -> list[Version]:
 def overwriting(
     key: bytes, replaced: bytes, versions: Sequence[Version], first: Dot, now_ms: int
 ) -> bytes:
-    """Return a state with the values and expiries of `versions`, which replaces `replaced`.
+    """Return a state that overwrites the state `replaced` with a backup's `versions`.
 
-    The versions get the dots from `first` on. Its writer id must be new to the key.
+    They keep their values and expiries, but get consecutive new dots that start at `first`. The
+    writer id of `first` must be new to the key.
     """
     # Wall times keep their order, so that `last_write_wins` chooses the same sibling as before.
     shift_ms = now_ms - max(one.wall_ms for one in versions)
