@@ -74,7 +74,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     return [Loop(name, server, threading.Event()) for name in names]
 
 
-def test_each_version_of_the_journal_is_written_once(store):
+def test_journal_write_is_refused_unless_its_version_is_newer_than_the_stored_one(store):
     for version in range(1, 20):
         assert write_journal(ID, Journal(version, "c1"))
     assert not write_journal(ID, Journal(19, "c2"))
@@ -82,7 +82,7 @@ def test_each_version_of_the_journal_is_written_once(store):
     assert read_journal(ID) == Journal(19, "c1") and len(store) == 1
 
 
-def test_only_the_leader_polls_ray_and_only_with_follow_machines():
+def test_only_the_leader_polls_ray_and_only_if_follow_machines_is_enabled():
     calls: list[Any] = []
     pool = pool_of(Model(), 256, calls)
     for setting in (300.0, 0.0):
@@ -232,7 +232,7 @@ def test_host_with_an_unmounted_disk_is_used_only_to_replace_its_own_node(monkey
 
 
 @pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
-def test_reused_host_name_is_a_new_machine_if_its_old_disk_is_elsewhere(
+def test_host_with_a_reused_name_gets_a_node_only_if_the_old_disk_is_on_another_host(
     monkeypatch, address, is_used
 ):
     ray = SpreadRay(monkeypatch)

@@ -106,7 +106,7 @@ def test_each_node_gets_a_coordinator_unless_their_number_is_fixed(
     assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]
 
 
-def test_coordinator_of_an_older_release_is_not_restarted_over_and_over(
+def test_coordinator_on_an_unknown_machine_is_moved_only_if_the_cluster_uses_spread(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.on["c3"] = ""

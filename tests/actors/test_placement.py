@@ -137,7 +137,9 @@ def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_machine_with_two_silent_ray_nodes_keeps_its_nodes(play: Any) -> None:
+def test_machine_stays_available_for_placement_if_both_of_its_ray_nodes_are_unresponsive(
+    play: Any,
+) -> None:
     play({OLD, NEW})
     assert [one.name for one in machines()] == ["m2"]
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}

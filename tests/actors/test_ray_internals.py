@@ -76,7 +76,7 @@ def probe(ray_here):
 
 
 @pytest.mark.ray
-def test_installed_ray_needs_no_fallback(ray_here, probe):
+def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here, probe):
     context = ray.get_runtime_context()
     node, actor = context.get_node_id(), probe.options(name="probe").remote()
     assert ray.get(actor.look.remote(), timeout=120) == 0

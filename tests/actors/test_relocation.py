@@ -123,7 +123,7 @@ def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
     assert NODE > COORDINATOR
 
 
-def test_no_actor_is_killed_while_no_node_reports_its_directory(
+def test_relocation_kills_no_actor_while_no_node_reports_its_data_directory(
     fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place, _ = fake.survey("carts")

@@ -59,7 +59,7 @@ def test_client_works_after_a_fork_without_hooks(run):
     run("forks_without_hooks", "none", "")
 
 
-def test_child_does_not_use_the_state_of_an_ancestor_with_its_process_id():
+def test_fork_clears_per_process_state_even_if_the_child_reuses_an_ancestors_pid():
     table = forks.PerProcess()
     table[os.getpid()] = "the ancestor's"
     with pytest.MonkeyPatch.context() as patch:

@@ -55,7 +55,9 @@ def arguments(
     return StartArguments(settings or {}, nodes, zones, weights)
 
 
-def test_error_says_that_encryption_path_is_from_earlier_start(tmp_path: Path) -> None:
+def test_error_for_unreadable_certificates_says_if_an_earlier_start_set_their_path(
+    tmp_path: Path,
+) -> None:
     away = f"{tmp_path}/away"
     create_or_read(tmp_path / "data", "x", StartArguments({}, None, (), (), encrypt=away))
     with pytest.raises(
@@ -138,7 +140,7 @@ def test_invalid_encryption_setting_is_refused(given: str) -> None:
         StartArguments({}, None, (), (), encrypt=True).plain()  # type: ignore[arg-type]
 
 
-def test_running_cluster_refuses_other_encryption() -> None:
+def test_start_refuses_to_change_the_encryption_of_a_running_cluster() -> None:
     for given in ("", "secret"):
         StartArguments({}, None, (), (), encrypt=given).check_running("x", "", "secret")
     with pytest.raises(SettingsError, match="runs with encrypt=secret, not off; stop it"):

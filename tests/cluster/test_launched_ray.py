@@ -45,7 +45,7 @@ def test_temporary_folder_of_killed_ray_is_removed(
     assert not temp_dir.exists()
 
 
-def test_leftover_ray_of_stopped_cluster_is_ended_once(
+def test_ray_instance_is_shut_down_once_and_only_after_its_cluster_has_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended: list[object] = []
@@ -79,7 +79,9 @@ def test_leftover_ray_is_kept_for_other_running_cluster(
     assert shop_now is not None and shop_now.ray == ray_info, "shop must now be responsible for Ray"
 
 
-def test_second_cluster_in_one_ray_gets_its_address_and_token_path(tmp_path: Path) -> None:
+def test_second_cluster_on_a_ray_instance_gets_the_ray_address_and_token_path(
+    tmp_path: Path,
+) -> None:
     """A second cluster on the same Ray gets its token path, so that other shells can connect."""
     from dynamo_ray.profiles.files import access_to
 

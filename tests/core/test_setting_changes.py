@@ -77,7 +77,7 @@ def test_sibling_limit_rises_only_as_far_as_the_frame_size_allows(frame_mib):
     assert new.limits.sibling_bytes == frame_mib * MIB // 2
 
 
-def test_dependent_settings_rise_unless_they_are_given():
+def test_raising_a_setting_raises_its_dependent_settings_unless_they_are_set_explicitly():
     new = changed(OLD, {"limits": {"value_bytes": 5_000_000}, "times": {"timeout_s": 30}})
     assert (new.limits.sibling_bytes, new.times.timeout_max_s) == (16 * MIB, 30)
     new = changed(OLD, {"limits": {"value_bytes": 5_000_000, "sibling_bytes": 8 * MIB}})

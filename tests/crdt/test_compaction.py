@@ -54,7 +54,7 @@ def test_entry_ids_come_from_the_puts_own_dot_and_not_from_a_duplicate_marker(wr
     assert reserved_dot(written) == dot
 
 
-def test_reservation_of_ids_is_repeated_if_its_retry_returns_no_dot(copies):
+def test_add_reserves_entry_ids_again_if_the_retried_reservation_returns_no_dot(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -102,7 +102,9 @@ def test_addition_survives_a_compaction_between_reserving_its_ids_and_writing(co
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_addition_survives_a_compaction_that_read_only_the_hash_of_its_id_reservation(copies):
+def test_addition_survives_a_compaction_on_a_replica_that_has_a_duplicate_of_its_id_reservation(
+    copies,
+):
     call = Call(copies.set.add("milk"))
     reservation = copies.step(call, 0)
     copies.mint(reservation, 1, again=True)
@@ -138,7 +140,7 @@ def test_compaction_keeps_one_range_of_seen_ids_per_writer(copies, either_way):
     assert len(part.seen) == 1
 
 
-def test_unused_reserved_ids_leave_a_gap_in_the_seen_ids_until_the_clock_is_pruned(copies):
+def test_unused_entry_ids_are_tracked_until_their_writer_is_pruned_from_the_vector_clock(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -196,7 +198,9 @@ def test_compaction_keeps_a_writer_id_that_is_still_in_the_vector_clock(copies):
     assert sorted(copies.value(2).parts) == writers[1:]
 
 
-def test_removal_after_clock_pruning_is_remembered_until_the_next_pruning(copies, either_way):
+def test_removed_item_stays_removed_although_its_writer_was_pruned_from_the_vector_clock(
+    copies, either_way
+):
     writer = pruned_with_an_item(copies)
     compact_at(copies, 1)
     copies.run(copies.set.discard("milk"))
@@ -211,7 +215,7 @@ def test_removal_after_clock_pruning_is_remembered_until_the_next_pruning(copies
     assert writer not in copies.value(0).parts
 
 
-def test_writer_id_pruned_from_the_clock_is_kept_if_a_sibling_has_more_of_its_entry_ids(copies):
+def test_compaction_keeps_a_removal_that_arrived_before_the_pruned_writers_addition(copies):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
@@ -241,7 +245,7 @@ def test_value_does_not_grow_with_restarts_if_the_clock_is_pruned(copies):
     assert copies.shows(0) == {"kept"}
 
 
-def test_known_limit_compacting_a_read_from_before_clock_pruning_brings_an_item_back(copies):
+def test_known_limitation_compaction_paused_across_clock_pruning_resurrects_a_removed_item(copies):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))
@@ -254,7 +258,7 @@ def test_known_limit_compacting_a_read_from_before_clock_pruning_brings_an_item_
     assert copies.shows(0) == {"milk"}
 
 
-def test_known_limit_backup_from_before_clock_pruning_brings_an_item_back(copies):
+def test_known_limitation_backup_older_than_clock_pruning_resurrects_a_removed_item(copies):
     copies.run(copies.set.add("milk"))
     backup = copies.states[0]
     copies.restart(0)

@@ -69,7 +69,7 @@ def test_merge_keeps_exactly_the_entries_that_no_state_has_removed(rngs):
         assert seen_names(merged) == set().union(*map(seen_names, values))
 
 
-def test_merge_is_the_same_in_any_order_grouping_and_repetition(rngs):
+def test_crdt_merge_is_commutative_associative_and_idempotent(rngs):
     for rng in rngs:
         values = [any_value(rng) for _ in range(rng.randint(1, 5))]
         before = list(map(encode, values))

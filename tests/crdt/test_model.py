@@ -131,7 +131,7 @@ class History:
     def prune(self, _):
         # Pruning waits until all messages have expired. Calls may outlast it, unless their read is
         # outdated
-        # (test_known_limit_compacting_a_read_from_before_clock_pruning_brings_an_item_back).
+        # (test_known_limitation_compaction_paused_across_clock_pruning_resurrects_a_removed_item).
         self.late.clear()
         self.converge()
         current = self.copies.get(0)._state

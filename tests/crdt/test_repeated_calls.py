@@ -22,7 +22,9 @@ async def test_repeated_removal_succeeds_only_once_w_nodes_have_it(cluster, clie
         await client.with_options(r=1, w=3).shared_set("cart").discard("milk")
 
 
-def test_repeated_removal_does_not_depend_on_the_first_attempt(copies, either_way):
+def test_repeated_set_removal_takes_effect_even_on_replicas_that_missed_the_first(
+    copies, either_way
+):
     copies.run(copies.set.update(["milk", "eggs"]))
     copies.converge()
     copies.run(copies.set.discard("milk"), 0)

@@ -65,7 +65,7 @@ async def test_removed_item_stays_away_while_a_node_is_down(cluster, phone):
 
 
 @on_cluster()
-async def test_addition_reads_nothing(cluster, client):
+async def test_adding_to_a_crdt_sends_only_puts_and_no_gets(cluster, client):
     client, kinds = recording(client)
     await client.shared_set("set").add("a")
     await client.shared_dict("dict").set("tags").add("a")
@@ -86,7 +86,7 @@ async def test_additions_succeed_without_a_read_quorum(cluster, client):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_additions_alone_keep_the_siblings_few(cluster, client):
+async def test_sibling_count_stays_bounded_for_a_set_that_only_gets_additions(cluster, client):
     for item in range(200):
         await client.shared_set("set").add(item)
         assert len((await client.get("set")).siblings) <= 2 * policy.COMPACTION_PERIOD
@@ -226,7 +226,9 @@ async def test_change_waiting_for_a_ttl_renewal_survives_a_concurrent_clear_with
 
 @pytest.mark.extended
 @on_cluster()
-async def test_lifetime_is_renewed_in_time_after_a_client_died_while_compacting(cluster, client):
+async def test_addition_renews_a_sets_ttl_promptly_after_another_client_died_while_compacting(
+    cluster, client
+):
     for ttl_s in (1, 4):
         items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)
         await items.add(LARGE)
@@ -315,7 +317,7 @@ async def test_changing_a_large_set_writes_only_small_deltas(cluster, client):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_emptied_set_is_one_short_value(cluster, client):
+async def test_cleared_set_is_stored_as_one_small_value_without_siblings(cluster, client):
     """A deleted map once left a tombstone as a sibling in Riak (yokozuna issue 423)."""
     cart = client.shared_set("set")
     for item in range(100):
@@ -356,7 +358,9 @@ async def test_whole_set_expires_after_its_last_change(cluster, client):
 
 
 @on_cluster()
-async def test_later_assignment_wins_whatever_the_clocks_say(cluster, client, monkeypatch):
+async def test_later_dict_assignment_wins_even_if_the_wall_clock_went_back(
+    cluster, client, monkeypatch
+):
     user = client.shared_dict("user")
     await user.update(city="Paris")
     with monkeypatch.context() as patch:
@@ -408,7 +412,7 @@ async def test_async_values_have_no_truth_value(cluster, client):
 
 
 @on_cluster()
-async def test_plain_put_is_refused_again_once_a_deleted_key_is_shared_again(cluster, client):
+async def test_plain_put_is_refused_on_a_shared_set_that_was_deleted_and_recreated(cluster, client):
     cart = client.shared_set("cart")
     await cart.read()
     await client.delete("cart")

@@ -135,7 +135,7 @@ def test_flag_behaves_like_an_event(client, key):
     assert not flag.is_set()
 
 
-def test_set_in_a_field_changes_item_by_item(client, key):
+def test_set_nested_in_a_shared_dict_supports_adding_and_removing_items(client, key):
     user = client.shared_dict(key)
     user.update(name="Ada", tags="not a set yet")
     tags = user.set("tags")

@@ -155,7 +155,9 @@ def test_loss_of_a_majority_while_keys_are_added_is_an_unknown_outcome(tmp_path,
     on_cluster(tmp_path, scenario)
 
 
-def test_full_cluster_in_the_middle_of_a_call_is_not_retryable(tmp_path, monkeypatch):
+def test_cluster_that_fills_up_during_a_call_reports_that_keys_may_have_been_claimed(
+    tmp_path, monkeypatch
+):
     async def scenario(cluster, exact):
         async def refuse(*_):
             return Refused(Code.NO_MEMORY)
@@ -220,7 +222,9 @@ def test_key_that_could_not_be_stored_is_not_reported_as_new(tmp_path, monkeypat
     on_cluster(tmp_path, scenario)
 
 
-def test_stored_keys_are_not_reported_as_refused_by_a_full_cluster(tmp_path, monkeypatch):
+def test_first_seen_succeeds_if_its_checksum_write_is_refused_once_for_full_memory(
+    tmp_path, monkeypatch
+):
     def refuse_first_record(server, refused):
         def ask(message, expires, answer):
             if message.values[0] is None or not message.keys[0].endswith(CHECKSUM) or refused:
@@ -329,7 +333,7 @@ def test_too_many_keys_are_refused_without_reading_them_all(keys, monkeypatch):
         first_seen.digests_of(keys)
 
 
-def test_range_that_no_set_can_hold_is_refused_whatever_the_memory(monkeypatch):
+def test_first_seen_refuses_a_billion_keys_even_with_enough_client_memory(monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 10**12)
     with pytest.raises(BadRequestError, match="several names"):
         first_seen.digests_of(range(10**9))

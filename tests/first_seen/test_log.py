@@ -185,7 +185,7 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
     assert machine.on_appended(True) == [Reply("late", KeysAdded(b"\0\1"))]
 
 
-def test_request_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():
+def test_expired_request_gets_a_timeout_error_instead_of_a_still_loading_reply():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)

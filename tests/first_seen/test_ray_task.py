@@ -44,7 +44,9 @@ def caller_in(monkeypatch):
         yield caller
 
 
-def test_only_a_later_attempt_or_another_worker_is_a_rerun(caller_in):
+def test_task_counts_as_rerun_only_with_a_later_attempt_or_another_worker_in_the_same_session(
+    caller_in,
+):
     first = caller_in()
     assert not takes_over(caller_in(), first)
     assert takes_over(caller_in(attempt=1), first)

@@ -171,7 +171,9 @@ def test_turn_lock_is_released_only_after_the_writes_of_an_abandoned_stream(
     in_virtual_time(scenario)
 
 
-def test_turn_lock_waits_for_its_holders_writes_even_after_another_run_was_refused(in_virtual_time):
+def test_turn_lock_release_waits_for_pending_writes_even_after_refusing_another_run(
+    in_virtual_time,
+):
     async def scenario(saver):
         async def meet_an_outsider(state):
             outsider = chain(saver, logs("x")).ainvoke({"log": []}, on())
@@ -188,7 +190,7 @@ def test_turn_lock_waits_for_its_holders_writes_even_after_another_run_was_refus
     in_virtual_time(scenario)
 
 
-def test_runs_sharing_a_control_object_keep_their_subgraphs_separate(in_virtual_time):
+def test_runs_that_share_a_run_control_do_not_see_each_others_subgraph_state(in_virtual_time):
     async def scenario(saver):
         entered, allowed = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
 

@@ -71,7 +71,7 @@ def test_second_concurrent_run_on_a_thread_is_refused_and_stores_nothing(
 
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
-def test_one_of_many_asynchronous_runs_on_one_checkpointer_wins(kind, client, address):
+def test_exactly_one_of_several_concurrent_async_runs_on_a_thread_succeeds(kind, client, address):
     async def scenario():
         everyone = asyncio.Barrier(5)
 
@@ -124,7 +124,9 @@ def test_update_of_a_state_that_has_changed_is_refused(saver, as_node):
 
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", uuid.UUID(int=7)], ids=["str", "UUID"])
-def test_subgraph_with_memory_keeps_nothing_of_a_refused_run(saver, durability, thread_id):
+def test_refused_run_stores_nothing_in_the_checkpoints_of_a_stateful_subgraph(
+    saver, durability, thread_id
+):
     def graph_of(saver, word):
         return chain(saver, chain(True, word))
 
@@ -233,7 +235,7 @@ def test_time_travel_forks_from_an_old_checkpoint(saver):
     assert graph.invoke(None, stale) == graph.get_state(on()).values
 
 
-def test_run_stores_its_writes_to_a_checkpoint_that_it_has_listed(saver):
+def test_run_can_put_writes_to_a_checkpoint_that_it_found_by_listing(saver):
     """A subgraph that is replayed finds its checkpoint with `list`."""
     saver.put(on(checkpoint_ns="sub"), checkpoint_of(), {}, {})
 

@@ -73,7 +73,7 @@ def test_run_may_write_until_another_writer_takes_over_the_thread(start):
     assert refusal(DELETED, "me", seen, True) is Refusal.DELETED
 
 
-def test_caller_that_has_read_nothing_is_not_refused():
+def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
     assert refusal(READ, "me", None, False) is None
 
 

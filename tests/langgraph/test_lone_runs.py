@@ -127,7 +127,9 @@ def test_turn_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time)
 
 @pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
-def test_run_that_is_cancelled_at_any_moment_does_not_refuse_the_next(in_virtual_time, durability):
+def test_run_cancelled_at_any_moment_causes_no_conflict_for_the_next_run(
+    in_virtual_time, durability
+):
     async def scenario(saver):
         graph = chain(slow(saver), says("a", 0.01), chain(True, says("b", 0.01)), says("c", 0.01))
         for delay_ms in range(0, 200, 23):
@@ -141,7 +143,7 @@ def test_run_that_is_cancelled_at_any_moment_does_not_refuse_the_next(in_virtual
     in_virtual_time(scenario)
 
 
-def test_node_that_is_slow_to_be_cancelled_does_not_refuse_the_next_run(compare):
+def test_graph_node_that_is_slow_to_cancel_causes_no_conflict_for_the_next_run(compare):
     async def stubborn(state):
         try:
             await asyncio.sleep(60)
@@ -170,7 +172,7 @@ def test_reader_does_not_wait_for_the_end_of_a_live_run(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_cancelled_stream_does_not_block_the_next_request_with_its_own_checkpointer(saver):
+def test_cancelled_stream_does_not_block_the_next_run_on_another_checkpointer(saver):
     async def scenario():
         first = chain(saver, says("a"), says("b"), says("last", 60))
         await cancel_through_anyio(first.astream({"log": []}, on(), stream_mode="custom"), "last")
@@ -418,7 +420,9 @@ def test_synchronous_task_may_invoke_another_graph_with_its_own_thread_id(saver)
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual_time, durability):
+def test_graph_that_outlives_its_calling_graph_node_counts_as_a_separate_run(
+    in_virtual_time, durability
+):
     async def scenario(saver):
         async def later(pause_s, helper):
             await asyncio.sleep(pause_s)
@@ -474,7 +478,7 @@ async def fork(saver, old):
 
 
 @pytest.mark.parametrize(("write", "is_old"), [(add_a_note, False), (rate, False), (fork, True)])
-def test_direct_write_independent_of_the_latest_state_succeeds_after_another_writer(
+def test_direct_checkpointer_write_that_cannot_conflict_succeeds_after_another_run(
     compare, write, is_old
 ):
     async def program(saver):
@@ -511,7 +515,9 @@ def test_direct_put_that_would_hide_another_writers_checkpoint_is_refused(
 
 
 @pytest.mark.parametrize("between", [run_again, update, delete])
-def test_config_that_was_read_before_a_later_change_can_still_be_written_to(compare, between):
+def test_checkpointer_accepts_writes_to_an_old_checkpoint_after_the_thread_has_changed(
+    compare, between
+):
     async def program(saver):
         graph = chain(saver, says("a"))
         await graph.ainvoke({"log": []}, on())

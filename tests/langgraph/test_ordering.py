@@ -110,7 +110,7 @@ def test_parent_is_never_later_than_its_child_whatever_the_clocks_said(in_virtua
     in_virtual_time(scenario)
 
 
-def test_fork_from_a_slow_clock_stays_the_latest_when_an_older_one_is_put_again(in_virtual_time):
+def test_fork_stays_latest_when_an_older_checkpoint_with_a_greater_id_is_rewritten(in_virtual_time):
     async def scenario(saver):
         first = await saver.aput(on(), checkpoint_of(), {"step": 0}, {})
         ahead = checkpoint_of() | {"id": "f" * 36}

@@ -13,7 +13,9 @@ from dynamo_ray.langgraph import DynamoRaySaver, runs
 from tests.langgraph.harness import on
 
 
-def test_older_langgraph_is_refused_by_its_version_and_by_its_runtime(saver, client, monkeypatch):
+def test_outdated_langgraph_is_detected_by_version_number_or_runtime_object_and_refused(
+    saver, client, monkeypatch
+):
     advice = r"too old for DynamoRaySaver; run: pip install 'langgraph>=1\.2\.0'"
     with pytest.raises(BadRequestError, match=advice):
         saver.get_tuple(on(**{runs.RUNTIME: SimpleNamespace(stream_writer=print)}))
@@ -25,7 +27,7 @@ def test_older_langgraph_is_refused_by_its_version_and_by_its_runtime(saver, cli
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_runs_are_told_apart_with_the_oldest_langgraph(tmp_path):
+def test_run_conflict_tests_pass_with_the_oldest_supported_langgraph(tmp_path):
     """Installs that release beside the current one, so it needs a package index."""
     release = f"langgraph=={runs.OLDEST_LANGGRAPH}"
     install = ["-m", "pip", "install", "--quiet", "--no-deps", "--target", tmp_path, release]

@@ -102,7 +102,7 @@ def test_interrupt_in_a_subgraph_resumes_and_deletion_leaves_no_key(saver):
 
 
 @pytest.mark.extended
-def test_checkpoint_of_40_mb_is_stored_once_and_stays_when_nodes_do_not_write_it(saver):
+def test_channel_value_of_40_mb_is_kept_without_rewriting_by_steps_that_do_not_change_it(saver):
     class State(TypedDict):
         file: bytes
         small: str

@@ -260,7 +260,7 @@ def test_put_that_conflicts_with_a_concurrent_write_is_retried(with_store):
     with_store(scenario)
 
 
-def test_item_lives_for_its_lifetime_after_the_last_read_that_refreshes(with_store):
+def test_reads_renew_an_items_ttl_unless_refresh_ttl_is_false(with_store):
     async def scenario(store):
         for key in ("read", "searched", "peeked"):
             await store.aput((key,), key, {})

@@ -283,7 +283,7 @@ def test_events_describe_hanging_member_and_its_return() -> None:
     ]
 
 
-def test_flapping_node_is_reported_once_per_state() -> None:
+def test_flapping_node_is_reported_once_as_hanging_and_once_as_down() -> None:
     hung, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
     history = watched(UP, *[hung] * 4, *[gone, gone, hung, hung, hung] * 3)
     assert [text for _, text in texts(history)] == [

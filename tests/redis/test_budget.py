@@ -268,7 +268,9 @@ def test_round_trips_to_the_lua_process_do_not_exhaust_a_transactions_time_limit
     run(scenario())
 
 
-def test_commands_that_run_again_after_conflicts_are_charged_once(tmp_path, monkeypatch):
+def test_command_retried_after_a_conflict_counts_once_toward_the_memory_limit(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(budget, "MAX_BYTES", 15_000)
 
     async def swap(redis):

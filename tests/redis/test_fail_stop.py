@@ -28,7 +28,7 @@ def fail_outside_the_core(*_):
         ("pipeline.Pipeline._on_replies", b"GET k"),
     ],
 )
-def test_failed_assertion_in_a_command_ends_the_process_only_if_it_is_the_cores(
+def test_assertion_during_a_redis_command_ends_the_process_only_if_raised_in_the_core_package(
     tmp_path, monkeypatch, caplog, place, command, bug
 ):
     async def scenario():

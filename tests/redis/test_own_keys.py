@@ -155,7 +155,9 @@ def test_keys_that_only_resemble_internal_keys_are_not_protected(tmp_path, monke
 
 
 @pytest.mark.parametrize("length", [1, 31, 32, 256, 70_000])
-def test_client_cannot_write_a_key_that_it_could_not_delete(tmp_path, length):
+def test_redis_client_cannot_write_a_value_that_looks_like_a_protected_langgraph_record(
+    tmp_path, length
+):
     head = encode_head(Head("t" * length, random_name(), random_name()))
 
     async def scenario():

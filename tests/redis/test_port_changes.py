@@ -122,7 +122,9 @@ def test_later_starts_keep_the_port_until_it_is_changed(tmp_path, store) -> None
         assert keep_encryption(folder, cluster_id, "/tls") and redis_port_in(folder) == port
 
 
-def test_start_in_a_ray_cluster_of_an_earlier_run_does_not_reopen_the_port(tmp_path, store) -> None:
+def test_restart_ignores_a_redis_port_left_in_ray_if_the_port_was_since_switched_off(
+    tmp_path, store
+) -> None:
     stored = start(tmp_path / "x", redis_port=6379)
     save_defaults(replace(stored, redis_port=None))  # switched off in another Ray cluster
     start(tmp_path / "x")
@@ -194,7 +196,9 @@ def test_opening_the_port_is_refused_if_the_cluster_encrypts_without_certificate
     assert fake.port is None
 
 
-def test_port_stays_off_at_next_start_even_if_that_was_not_saved(fake, tmp_path) -> None:
+def test_disabled_redis_port_stays_off_at_restart_even_if_the_cluster_file_was_not_updated(
+    fake, tmp_path
+) -> None:
     port_changes.change("x", port := free_port())
     fake.node["data_dir"] = str(tmp_path / "elsewhere" / "n1")
     [problem] = port_changes.change("x", None).problems

@@ -231,7 +231,7 @@ def test_write_batch_waits_briefly_for_recently_answered_clients_to_write_again(
     assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
 
 
-def test_refused_operation_id_does_not_undo_the_clock_correction_for_other_keys():
+def test_clock_skew_correction_for_one_key_survives_a_smaller_skew_at_another_key():
     driver, times = Driver(), []
     for key, ahead_ms in (("a", 3_600_000), ("b", 100_000)):
         driver.add(f"INCR {key}")

@@ -199,7 +199,9 @@ def test_symbolic_links_are_never_followed(real: RealDisk, tmp_path: Path) -> No
     assert (outside / "file").read_bytes() == b"mine"
 
 
-def test_a_link_itself_can_be_removed_or_replaced(real: RealDisk, tmp_path: Path) -> None:
+def test_removing_or_replacing_a_symlink_leaves_its_target_unchanged(
+    real: RealDisk, tmp_path: Path
+) -> None:
     (tmp_path / "outside").write_bytes(b"mine")
     for name in ("a", "b"):
         (tmp_path / "node" / name).symlink_to(tmp_path / "outside")
@@ -346,7 +348,7 @@ def test_removed_files_leave_no_open_descriptors(real: RealDisk) -> None:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_handle_is_closed_by_its_last_user() -> None:
+def test_file_descriptor_is_closed_when_the_last_reference_to_its_handle_is_dropped() -> None:
     read, write = os.pipe()
     os.close(write)
     handle = other = FileHandle(read)

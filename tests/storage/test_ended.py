@@ -85,7 +85,7 @@ def test_sync_marker_is_not_written_if_another_run_has_begun() -> None:
     assert not left.exists(ENDED)
 
 
-def test_sync_marker_is_not_written_if_a_run_begins_during_the_sync(
+def test_log_is_not_marked_as_synced_if_the_node_restarts_during_the_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()

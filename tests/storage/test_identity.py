@@ -250,7 +250,7 @@ def test_empty_directory_counts_as_incomplete_except_at_the_first_start() -> Non
     assert looked_at(lost).doubted == frozenset(range(8)), "the doubt must survive a restart"
 
 
-def test_directory_counts_as_complete_after_a_crash_during_its_initialisation() -> None:
+def test_crash_while_creating_a_data_directory_is_not_reported_as_data_loss() -> None:
     for stop in range(1, 9):
         for names in NAMES_LEFT:
             for how in BYTES_LEFT:

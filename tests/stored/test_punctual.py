@@ -17,7 +17,7 @@ from tests.redis.harness import Error, RedisCluster
 from tests.support.loopback import run_for_real as run
 
 
-def test_punctual_lifetimes_continue_while_the_cluster_is_stopped(
+def test_stored_redis_ttls_keep_running_while_the_cluster_is_stopped(
     tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr(ExactOwner, "on_tick", lambda *_: [])  # as before a node's first tick

@@ -26,18 +26,18 @@ def folder(tmp_path: Path) -> Path:
     return shutil.copytree(Path(__file__).parent / "spread", tmp_path / "data")
 
 
-def test_settings_survive_the_change_of_another(folder: Path) -> None:
+def test_saving_the_redis_port_preserves_the_other_stored_settings(folder: Path) -> None:
     before = read_stored(folder)
     assert before and keep_redis_port(folder, before.config.cluster_id, 6380)
     after = read_stored(folder)
     assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
 
 
-def test_disk_keeps_its_name(folder: Path) -> None:
+def test_stored_disk_name_is_not_overwritten_by_a_new_name(folder: Path) -> None:
     assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
-def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
+def test_stored_cluster_leaves_the_machine_of_a_removed_node_without_a_node(folder: Path) -> None:
     stored = read_stored(folder)
     assert stored
     placement = stored.placement([""], do_here)
@@ -46,7 +46,9 @@ def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
     assert [one.name for one in founders if is_left_empty(one.machine, placement.view)] == ["n4"]
 
 
-def test_spread_that_an_older_release_dropped_is_inferred_or_asked_for(folder: Path) -> None:
+def test_missing_spread_setting_is_inferred_from_the_disk_or_named_in_an_error(
+    folder: Path,
+) -> None:
     content = json.loads((folder / "CLUSTER.json").read_text())
     del content["spread"]
     (folder / "CLUSTER.json").write_text(json.dumps(content))

@@ -82,7 +82,7 @@ def test_package_is_described_by_the_readme() -> None:
     assert project["readme"] == "README.md"
 
 
-def test_nothing_tells_users_to_install_the_package_by_name() -> None:
+def test_no_doc_or_message_suggests_installing_the_package_from_a_package_index() -> None:
     """No index has the package, so its name would fail or install a stranger's code."""
     by_name = re.compile(
         r"""(pipx? install|uv add|uvx)[^`\n]* ['"]?dynamo[-_]ray(?![-/\w])|dynamo[-_]ray\[\w"""

@@ -14,7 +14,9 @@ from dynamo_ray.wire.options import Options, ignore
 ECHO, SILENT = 7, 8
 
 
-def test_a_call_is_answered(on_one_loop: Any, new_pair: Any) -> None:
+def test_reply_to_a_call_reaches_its_callback_and_ends_the_call(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair()

@@ -221,7 +221,9 @@ def test_arguments_are_checked_before_a_local_ray_starts(
     assert error in output_of(program, tmp_path, RAY_ADDRESS="local").splitlines()[-1]
 
 
-def test_address_local_is_refused_for_a_cluster_that_runs_in_another_ray(tmp_path: Path) -> None:
+def test_start_with_ray_address_local_fails_if_the_cluster_is_already_running(
+    tmp_path: Path,
+) -> None:
     program = (
         f"{STAND_IN}from dynamo_ray.cluster import lifecycle, preparing\n"
         "preparing.is_running = lambda _: True; lifecycle.start('a', exist_ok=True)"

@@ -39,7 +39,9 @@ def tree(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_folder_is_loaded_and_counted(dr: Command, carts: Threaded, tree: Path) -> None:
+def test_load_stores_each_file_of_a_folder_and_reports_the_count(
+    dr: Command, carts: Threaded, tree: Path
+) -> None:
     done = dr("load", str(tree), "--json")
     assert done.code == 0
     assert (done.json["objects"], done.json["refused"]) == (301, 0)

@@ -91,7 +91,9 @@ def test_node_add_warns_that_replication_factor_is_one(
     )
 
 
-def test_a_node_is_added(dr: Command, carts: Threaded, fake: FakeCluster) -> None:
+def test_node_add_passes_zone_and_weight_and_lists_the_new_node(
+    dr: Command, carts: Threaded, fake: FakeCluster
+) -> None:
     done = dr("node", "add", "--zone", "b", "--weight", "0.5", "--yes")
     assert (done.code, done.out) == (0, b"")
     assert fake.calls == [("add", "n6", "b", 0.5)]

@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_put_whose_first_attempt_succeeds_after_a_retry_is_resent_to_record_its_id(
+def test_put_is_resent_for_deduplication_if_its_first_attempt_succeeds_during_a_retry(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -175,7 +175,7 @@ def test_ids_of_resent_puts_are_recorded_despite_an_invalid_key_in_the_batch() -
     assert attempts.on_reply(marked, retry.message) == [Answered(marked)]
 
 
-def test_stored_put_is_not_reported_as_failed_because_its_repetition_was_refused() -> None:
+def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refused() -> None:
     first = PutDone([None, b"L", b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
     second = PutDone([b"K+", None, b"M+"], (Failure(1, Code.INVALID_CONTEXT, 0, 0),))
     attempts = Attempts(THREE, ["c1", "c2"])
@@ -186,7 +186,7 @@ def test_stored_put_is_not_reported_as_failed_because_its_repetition_was_refused
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_successful_put_without_a_possible_unrecorded_duplicate_is_answered_at_once(
+def test_successful_put_is_not_resent_if_no_retry_can_leave_an_undetected_duplicate(
     pool, request_
 ) -> None:
     attempts = Attempts(PUT, pool)
@@ -335,7 +335,7 @@ def test_unavailable_put_is_not_retried_where_it_was_tried_before() -> None:
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_merged_get_reply_takes_each_keys_missed_quorum_flag_from_the_values_reply(
+def test_merged_get_replies_keep_the_degraded_flag_that_came_with_each_value(
     strict: bool, again: bool
 ) -> None:
     """Older releases flag a whole answer as degraded, rather than single keys.
@@ -505,7 +505,7 @@ def test_linearizable_write_is_unknown_if_other_attempt_is_not_answered() -> Non
     assert [failure.code for failure in answered.reply.failures] == [Code.UNKNOWN]
 
 
-def test_failed_condition_is_final_if_owners_stored_it_or_it_was_sent_once() -> None:
+def test_failed_condition_is_returned_at_once_if_it_answers_a_retry_or_the_only_attempt() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")

@@ -31,13 +31,13 @@ def test_new_id_is_not_older_than_any_time_seen_before(steps: list[tuple[int, in
         last = time_of(id_)
 
 
-def test_slow_clock_catches_up_and_keeps_that_offset() -> None:
+def test_id_generator_with_a_slow_clock_keeps_the_offset_learned_from_the_cluster() -> None:
     clock = IdGenerator(ME)
     clock.learn(1_000, wall_ms=400)
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
-def test_id_timestamps_do_not_advance_when_the_cluster_echoes_the_clients_own_time() -> None:
+def test_operation_id_timestamps_do_not_drift_when_replies_echo_them() -> None:
     clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)
@@ -59,7 +59,7 @@ def test_finished_before_timestamp_is_the_start_of_the_oldest_open_operation() -
     assert clock.settled_ms == 30
 
 
-def test_a_clock_that_is_refused_for_being_ahead_is_set_back() -> None:
+def test_id_generator_adopts_the_clusters_time_after_an_id_is_refused_as_too_far_ahead() -> None:
     clock = IdGenerator(ME)
     (far,) = clock.begin(9_000_000, 1)
     clock.learn(1_000, wall_ms=9_000_000, is_refused=True)

@@ -29,13 +29,13 @@ def run(
     return done
 
 
-def test_a_quick_cluster_is_kept_busy() -> None:
+def test_congestion_window_grows_to_its_maximum_and_saturates_a_fast_cluster() -> None:
     window = CongestionWindow(0.5)
     assert run(window, 200 * MIB) > 0.9 * 20 * 200 * MIB
     assert window.size == MAX_SIZE
 
 
-def test_slow_cluster_is_kept_busy_without_long_waits() -> None:
+def test_congestion_window_saturates_a_slow_cluster_without_long_queueing_delays() -> None:
     """At any pace, the cluster is saturated and answers take about the window's target time."""
     for pace in (1 * MIB, 3 * MIB, 10 * MIB):
         window = CongestionWindow(0.5)
@@ -43,7 +43,7 @@ def test_slow_cluster_is_kept_busy_without_long_waits() -> None:
         assert window.size / pace < 1.2, pace
 
 
-def test_network_latency_does_not_limit_the_window() -> None:
+def test_congestion_window_reaches_its_maximum_despite_high_network_latency() -> None:
     window = CongestionWindow(0.5)
     run(window, 200 * MIB, least_s=0.4)
     assert window.size == MAX_SIZE
@@ -88,7 +88,7 @@ def test_single_request_may_always_be_sent() -> None:
     assert not window.has_room(INITIAL_SIZE)
 
 
-def test_small_requests_do_not_grow_the_window() -> None:
+def test_small_requests_do_not_grow_the_congestion_window() -> None:
     window = CongestionWindow(0.5)
     for turn in range(1000):
         window.on_sent(100)

@@ -40,14 +40,14 @@ def run(
     return done
 
 
-def test_nodes_nearby_are_kept_busy_with_a_short_queue() -> None:
+def test_concurrency_limit_saturates_low_latency_nodes_and_keeps_their_queue_short() -> None:
     for pace in (10 * MIB, 100 * MIB):
         depth = ConcurrencyLimit()
         assert run(depth, pace, 0.0005) > 0.95 * 20 * pace
         assert depth.size < 1.3 * TARGET_QUEUED
 
 
-def test_concurrency_limit_allows_for_network_latency() -> None:
+def test_concurrency_limit_keeps_throughput_high_despite_network_latency() -> None:
     depth, pace, way_s = ConcurrencyLimit(), 100 * MIB, 0.1
     assert run(depth, pace, way_s) > 0.75 * 20 * pace
     assert depth.size < pace * way_s + 2 * TARGET_QUEUED
@@ -72,7 +72,7 @@ def test_one_heavy_request_may_exceed_the_concurrency_limit_if_nothing_else_runs
 
 
 @pytest.mark.parametrize("pace", [100 * MIB, 10 * MIB, 4 * MIB, MIB // 2])
-def test_limit_for_a_single_client_follows_the_pace_of_the_nodes(pace: int) -> None:
+def test_concurrency_limit_for_a_single_client_scales_with_node_throughput(pace: int) -> None:
     """Slow nodes, as on a busy machine, get a low limit even if there is only one client."""
     depth = ConcurrencyLimit()
     depth.is_shared = False

@@ -245,7 +245,7 @@ def test_copies_go_to_fallback_replicas_if_owners_became_suspected() -> None:
     assert {copy.message.hint_for for copy in copies} == gone
 
 
-def test_copy_is_sent_once_its_owner_is_back_if_no_fallback_replica_is_free() -> None:
+def test_put_without_fallback_replicas_is_replicated_once_owners_are_no_longer_suspected() -> None:
     """Both other owners are suspected briefly, as happens on a busy machine."""
     owners = frozenset(OWNERS)
     ring = claim([member for member in ROUTING.ring.members if member.node in owners], 16)
@@ -412,7 +412,7 @@ def test_write_refused_for_an_outdated_ring_is_retried_at_the_current_owner() ->
     assert isinstance(done, PutDone) and not done.failures
 
 
-def test_get_counts_the_current_owner_in_place_of_the_previous_owner() -> None:
+def test_get_counts_the_new_owner_toward_r_after_a_ring_change() -> None:
     at = coordinator()
     first, second, _ = ask(at, replace(GET, options=STRICT))
     assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
@@ -564,7 +564,7 @@ def test_batch_put_is_split_by_new_owners_once_its_first_attempt_has_failed() ->
     assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
 
 
-def test_batch_put_is_split_by_new_owners_once_no_other_node_can_take_it_whole() -> None:
+def test_batch_put_is_split_after_a_ring_change_once_no_node_accepts_the_whole_batch() -> None:
     """The remaining owner was skipped because the keys' owners differ.
 
     The split allows it again.
@@ -778,7 +778,7 @@ def test_fallback_replica_that_becomes_an_owner_is_counted_once() -> None:
     assert to_client(reply(at, other, Merged()))
 
 
-def test_new_owner_that_took_a_hint_first_is_counted_once() -> None:
+def test_node_that_is_both_fallback_replica_and_new_owner_counts_once_toward_w() -> None:
     """A new owner stands in for another owner before it learns of its own slot."""
     at, new_ring = coordinator(w=3), ring_with(OWNERS[0], SPARES[0], OWNERS[2])
     (mint,) = ask(at, put_of(keys=[b"k"]))

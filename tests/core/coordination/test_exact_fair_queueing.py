@@ -48,7 +48,7 @@ def done(at: ExactRequests, call: ToNode, now: float = 0.0) -> list[Any]:
     return at.on_reply(call.call, ExactDone(*ends), now, WALL)
 
 
-def test_a_busy_client_does_not_use_up_the_others_share() -> None:
+def test_other_clients_are_admitted_after_a_busy_client_reaches_the_in_flight_limit() -> None:
     at, many = coordinator(in_flight=10), [KEYS[0]] * MANY
     answers = [one for _ in range(20) for one in ask(at, "busy", *many)]
     refused = [one.message for one in answers if isinstance(one, ToClient)]
@@ -102,7 +102,7 @@ def test_request_queued_until_its_deadline_is_refused_as_expired() -> None:
     assert refused.message.code == Code.EXPIRED and "could start it" in refused.message.text
 
 
-def test_unstarted_keys_of_long_request_end_overloaded_at_deadline() -> None:
+def test_timeout_of_a_large_batch_reports_its_unstarted_keys_as_overloaded() -> None:
     at = coordinator()
     first, _ = ask(at, "long", *KEYS)
     done(at, first)
@@ -113,7 +113,7 @@ def test_unstarted_keys_of_long_request_end_overloaded_at_deadline() -> None:
     assert ask(at, "long", KEYS[0], now=11.0), "the capacity was released"
 
 
-def test_unstarted_keys_of_retried_request_end_unknown_at_deadline() -> None:
+def test_timeout_of_a_retried_batch_gives_unknown_outcomes_even_for_unstarted_keys() -> None:
     at = coordinator()
     first, _ = at.on_request("long", put_of(*KEYS, again=True), 1.0, 0.0, WALL, "long")
     done(at, first)

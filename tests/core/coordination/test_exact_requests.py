@@ -79,7 +79,7 @@ def test_linearizable_write_is_answered_by_its_first_owner() -> None:
     assert at.requests.in_flight == 0 and at.reply(1, DONE) == []
 
 
-def test_refused_condition_is_final_if_request_was_sent_once() -> None:
+def test_failed_condition_is_returned_at_once_if_the_request_was_never_retried() -> None:
     at = Coordinating()
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(1, REFUSED) == expected
@@ -154,7 +154,7 @@ def test_owner_that_refuses_again_after_view_exchange_is_skipped() -> None:
     assert at.reply(2, ELSEWHERE) == [to_node(B, 3, again=False)]
 
 
-def test_pause_after_trying_all_owners_grows_with_each_round() -> None:
+def test_retry_backoff_grows_each_time_all_owners_have_refused_a_request() -> None:
     at = Coordinating()
     for pause_s, first in ((PAUSE_S, 1), (2 * PAUSE_S, 4)):
         for call in range(first, first + 3):
@@ -192,7 +192,7 @@ def test_possibly_applied_linearizable_write_has_unknown_outcome_not_unavailable
     assert at.requests.in_flight == 0 and at.requests.wakes_at() is None
 
 
-def test_linearizable_write_at_deadline_is_unknown_only_if_maybe_started() -> None:
+def test_timed_out_linearizable_write_has_an_unknown_outcome_only_if_it_may_have_started() -> None:
     at = Coordinating()
     assert at.requests.on_tick(0.9, WALL) == []
     unknown = to_client(failures=(Failure(0, Code.UNKNOWN, 2, 0),))
@@ -210,7 +210,7 @@ def test_linearizable_write_is_not_retried_near_its_deadline() -> None:
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)
 
 
-def test_too_old_operation_id_fails_if_sent_once_and_is_unknown_if_retried() -> None:
+def test_expired_operation_id_fails_a_first_attempt_and_gives_a_retry_an_unknown_outcome() -> None:
     at = Coordinating()
     (answer,) = at.reply(1, failed(Code.EXPIRED, 0, 0))
     assert answer.message.failures == (Failure(0, Code.EXPIRED, 0, 0),)

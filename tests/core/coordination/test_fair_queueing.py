@@ -137,7 +137,7 @@ def test_keys_not_read_before_the_timeout_are_reported_as_failed() -> None:
     assert {failure.index for failure in done.message.failures} == set(range(1, len(KEYS)))
 
 
-def test_a_busy_client_does_not_use_up_the_others_share() -> None:
+def test_other_clients_are_admitted_after_a_busy_client_reaches_the_in_flight_limit() -> None:
     at = coordinator(in_flight=10)
     answers = [one for _ in range(20) for one in ask(at, "busy", many(KEYS[0]))]
     refused = [one.message for one in answers if isinstance(one, ToClient)]
@@ -165,7 +165,7 @@ def test_failed_request_frees_room_for_the_next() -> None:
     assert calls[0].message.keys[0] == KEYS[1]
 
 
-def test_waiting_put_goes_to_the_owner_at_the_time_it_begins() -> None:
+def test_queued_put_is_sent_to_the_new_owner_if_the_ring_changed_while_it_waited() -> None:
     at = coordinator()
     first, _ = ask(at, "long", LONG)
     partition = partition_of(KEYS[2], 16)

@@ -61,7 +61,7 @@ def test_clients_get_equal_shares_by_weight_not_by_request_count() -> None:
         assert abs(begun["small"] - begun["large"]) <= heavy["large"] + 2 * QUANTUM
 
 
-def test_large_requests_use_up_credit_even_if_sent_one_at_a_time() -> None:
+def test_client_sending_large_requests_one_at_a_time_gets_only_its_fair_share_of_bytes() -> None:
     at, begun = FairQueue(), Counter[str]()
     for _ in range(5000):
         ask(at, "small", "small")
@@ -152,7 +152,7 @@ def test_estimated_cost_of_a_get_includes_the_size_of_recent_results() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 40)), min_size=1, max_size=200))
-def test_requests_of_each_client_all_get_a_turn_in_their_order(
+def test_fair_queue_serves_every_request_and_keeps_each_clients_order(
     requests: list[tuple[int, int]],
 ) -> None:
     at = FairQueue()

@@ -41,7 +41,7 @@ def test_new_versions_go_to_the_other_owners_and_causal_contexts_to_the_caller()
     ("code", "maybe_applied", "told"),
     [(MANY, False, MANY), (ELSE, False, ELSE), (ELSE, True, int(Code.UNKNOWN))],
 )
-def test_refused_key_fails_alone_and_is_unknown_if_possibly_applied(
+def test_refused_key_does_not_fail_its_batch_and_has_an_unknown_outcome_if_possibly_written(
     code: int, maybe_applied: bool, told: int
 ) -> None:
     states: list[Any] = [STATES[0], None, STATES[2]]
@@ -61,7 +61,7 @@ def test_refused_key_fails_alone_and_is_unknown_if_possibly_applied(
     assert list(ended.failures) == [others[0], refused, others[1]]
 
 
-def test_late_results_of_the_same_puts_are_merged_with_the_first() -> None:
+def test_version_from_a_late_reply_to_a_put_is_merged_with_that_of_the_first_reply() -> None:
     it = made(Minted(STATES, CLOCKS))
     assert not it.on_late(Minted(STATES, CLOCKS)), "the same result adds nothing"
     late = state(version(dot("b", 1), b"v"))
@@ -87,7 +87,7 @@ def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
     assert failure.code == Code.UNAVAILABLE and "disks" in failure.text
 
 
-def test_key_refused_for_load_is_unknown_only_if_possibly_applied() -> None:
+def test_key_refused_as_overloaded_has_an_unknown_outcome_only_if_possibly_written() -> None:
     busy = [0, int(Code.OVERLOADED), 0]
     for maybe_applied, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
         it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), maybe_applied)

@@ -173,7 +173,7 @@ def test_refused_hedged_write_has_unknown_outcome_while_the_original_is_pending(
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_owner_that_refuses_the_expired_initial_write_still_counts_for_its_copy() -> None:
+def test_owner_counts_toward_w_by_replication_after_refusing_the_initial_write_as_expired() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -322,7 +322,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_refusal_after_an_unanswered_write_is_final_only_for_an_invalid_context(
+def test_put_refused_after_an_unanswered_attempt_has_unknown_outcome_unless_its_context_is_invalid(
     code: Code, end: Code
 ) -> None:
     put = new_put()
@@ -457,7 +457,7 @@ def test_owner_and_its_fallback_replica_count_as_one_copy() -> None:
     assert put.on_merged(C) == [OK]
 
 
-def test_fallback_replica_of_an_owner_that_has_the_put_is_not_a_second_copy() -> None:
+def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put() -> None:
     """The minter must be sent the mark of its retried put, but is unreachable by then."""
     put = new_put(spares=(D,))
     put.start()
@@ -482,7 +482,7 @@ def test_fallback_replica_is_reused_for_another_owner_once_its_own_owner_answers
     assert put.on_merged(D) == [OK]
 
 
-def test_fallback_replica_is_not_reassigned_while_an_earlier_reply_may_be_due() -> None:
+def test_fallback_replica_with_a_pending_reply_is_not_reused_for_another_owner() -> None:
     """After a late mint D has two merges open. Its second reply must not count as a copy for C."""
     put = new_put(w=3, spares=(D,))
     put.start()
@@ -680,7 +680,7 @@ def test_put_without_failures_succeeds_in_any_event_order(
 # Owners that are replaced during the put.
 
 
-def test_copy_at_a_replaced_owner_counts_once_its_replacement_has_it() -> None:
+def test_ack_of_a_replaced_owner_counts_toward_w_only_once_its_replacement_has_the_put() -> None:
     """The replacement may have copied the other owners' data before they received this put."""
     put = new_put()
     put.start()
@@ -698,7 +698,7 @@ def test_write_stored_by_an_owner_that_left_the_cluster_does_not_count_as_a_copy
     assert put.on_merged(C) == [OK]
 
 
-def test_closed_put_sends_nothing_when_an_owner_is_replaced() -> None:
+def test_fully_replicated_put_sends_nothing_when_an_owner_is_replaced() -> None:
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)

@@ -54,7 +54,7 @@ def test_get_asks_all_healthy_owners() -> None:
     assert [one.node for one in begin(suspected=(B,))[1]] == [A, C]
 
 
-def test_writes_and_gets_that_lack_a_healthy_majority_both_go_to_a_proposer() -> None:
+def test_paxos_is_used_for_all_writes_and_for_gets_without_a_healthy_majority() -> None:
     assert begin(PUT)[1] == [to_node(A, 1, again=False, at=0)]
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
 
@@ -72,12 +72,12 @@ def test_quorum_read_needs_a_majority_of_equal_replies() -> None:
 
 
 @pytest.mark.parametrize("odd", [fetched(b"old", age_ms=99), FetchedExact([None], [0])])
-def test_one_owner_is_outvoted_by_the_last_reply(odd: FetchedExact) -> None:
+def test_quorum_read_waits_for_the_third_reply_if_the_first_two_differ(odd: FetchedExact) -> None:
     assert outcome(odd, fetched()) == []
     assert outcome(odd, fetched(), fetched()) == to_client(versions=[5], values=[b"value"])
 
 
-def test_tick_hands_a_quorum_read_to_paxos_only_if_its_replies_differ() -> None:
+def test_pending_quorum_read_falls_back_to_paxos_at_a_tick_only_if_replies_differ() -> None:
     requests, _ = begin()
     requests.on_reply(1, fetched(), 0.05, WALL)
     assert requests.on_tick(0.06, WALL) == []

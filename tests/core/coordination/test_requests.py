@@ -145,7 +145,7 @@ def test_context_token_is_the_mac_followed_by_the_states_clock() -> None:
     assert KEYS.open(b"k", done.macs[0] + clock_of(held)) == clock_of(held)
 
 
-def test_missing_key_has_a_context_too() -> None:
+def test_get_of_a_missing_key_returns_a_signed_empty_context() -> None:
     done = reply_of(None)
     assert KEYS.open(b"k", done.macs[0] + EMPTY_CLOCK) == EMPTY_CLOCK
 

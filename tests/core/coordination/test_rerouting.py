@@ -45,7 +45,7 @@ def test_node_that_is_still_an_owner_is_asked_again() -> None:
     assert reroute(now, BEFORE, A, mint(0)) == [Part(None, A, mint(0), now.epoch_of(0))]
 
 
-def test_new_owner_that_already_got_the_message_gets_no_second() -> None:
+def test_message_is_not_rerouted_to_a_new_owner_that_has_already_received_it() -> None:
     """C now owns B's slot, but was already contacted for its own. Its copy must not count twice."""
     assert reroute(ring((A, C, D)), BEFORE, B, merge(0)) is None
     assert reroute(ring((A, C, B)), BEFORE, B, merge(0)) is None

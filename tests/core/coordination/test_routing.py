@@ -67,7 +67,7 @@ def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
     assert {A, C} | {spare for _, spare in pairs} == set(tuple(minters(down))[:3])
 
 
-def test_missing_owner_gets_its_own_fallback_replica_while_any_is_left() -> None:
+def test_each_unreachable_owner_gets_a_distinct_fallback_replica_until_none_is_left() -> None:
     assert pair_stand_ins(ROUTE, (C, A)) == ((A, D), (C, E))
     assert pair_stand_ins(suspecting(A, B, C, D, E)) == ((A, F),)
     assert pair_stand_ins(ROUTE) == ()

@@ -121,7 +121,7 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
     assert at.missed.to_dict()["missed_by_age_ms"] == {}
 
 
-def test_get_answered_by_fast_path_is_counted_once_in_reply_order() -> None:
+def test_stale_fast_path_get_is_counted_once_using_the_order_in_which_replies_arrived() -> None:
     """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
     begun = FastPathRequest("client", message, message.KIND, "client", 1.0, 0.0, WALL, 1024)

@@ -190,7 +190,9 @@ def test_returning_owner_drops_values_that_were_deleted_while_it_was_down(stage)
     assert all(node.owner.tracked_keys == 0 for node in stage.nodes)
 
 
-def test_recovering_acceptor_ignores_a_tombstone_compaction_made_during_its_copy(stage) -> None:
+def test_recovering_acceptor_loses_no_key_if_tombstones_are_compacted_during_recovery(
+    stage,
+) -> None:
     for key in (b"m", b"n", b"o"):
         write(stage, key, Kind.PUT, bytes(6000))
     stage.holds = lambda source, target, message: (

@@ -97,7 +97,7 @@ GONE, _ = apply(HELD, ExactOperation(Kind.DELETE, id=id_of(2)))
         (GONE, add(9, b"-7"), Result(Outcome.DONE, 3, b"-7"), b"-7"),
     ],
 )
-def test_operation_gives_the_expected_answer_and_content(
+def test_each_register_operation_gives_the_expected_result_value_and_version(
     before: Content, operation: ExactOperation, answer: Result, value: bytes | None
 ) -> None:
     after, told = apply(before, operation)
@@ -144,13 +144,13 @@ def test_put_can_keep_the_lifetime_of_the_old_value() -> None:
     assert lifetime_of(for_ever.to_bytes()) == (0, NO_ID)
 
 
-def test_a_retry_is_answered_as_before_and_not_done_again() -> None:
+def test_retried_operation_returns_its_first_result_and_is_not_applied_again() -> None:
     once, first = apply(Content(), add(1, b"5"))
     more, _ = apply(once, add(2, b"1"))
     assert apply(more, add(1, b"5")._replace(again=True)) == (more, first)
 
 
-def test_refused_operation_stays_refused_when_it_is_retried() -> None:
+def test_put_whose_condition_failed_fails_on_retry_even_if_the_condition_now_holds() -> None:
     late = put(5, b"new", 0, again=True)
     refused, answer = apply(HELD, late)
     assert answer == Result(Outcome.REFUSED, 1, b"old")
@@ -247,7 +247,7 @@ def run(content: Content, kind: Kind, ms: int, *fields: object) -> tuple[Content
     return apply(content, ExactOperation(kind, *fields, id=id_of(ms)))
 
 
-def test_redis_ttl_has_no_drift_margin_and_a_lease_has_one() -> None:
+def test_lease_expires_with_a_margin_for_clock_drift_but_a_redis_ttl_has_no_margin() -> None:
     no_margin, _ = run(Content(), Kind.SET, 1, b"1", None, 1000)
     leased, _ = run(no_margin, Kind.PUT, 2, b"1", None, 1000)
     assert [no_margin.is_expired(age) for age in (1000, 1001)] == [False, True]
@@ -256,7 +256,7 @@ def test_redis_ttl_has_no_drift_margin_and_a_lease_has_one() -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
-def test_write_that_keeps_a_ttl_keeps_its_drift_margin(kind: Kind) -> None:
+def test_write_that_keeps_a_ttl_does_not_change_the_ttls_margin_for_clock_drift(kind: Kind) -> None:
     before, _ = run(Content(), kind, 1, b"1", None, 1000)
     for later in (Kind.ADD, Kind.SET, Kind.PUT):
         after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))

@@ -48,7 +48,7 @@ def test_corrupt_data_is_not_stored(way) -> None:
     assert all(one.endswith(b"value") for one in stored.values())
 
 
-def test_every_truncation_before_the_value_is_noticed() -> None:
+def test_truncated_paxos_register_or_partition_metadata_fails_validation() -> None:
     stage = Stage()
     stage.do(0, Kind.DELETE)
     stored = stage.nodes[0].owner.registers.maps[0]

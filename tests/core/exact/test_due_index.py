@@ -7,7 +7,7 @@ import random
 from dynamo_ray.core.exact.due_index import BUCKET_MS, DueIndex
 
 
-def test_timer_wheel_returns_every_key_on_time_and_only_a_few_times_early() -> None:
+def test_timer_wheel_returns_each_key_when_due_and_at_most_four_times_before() -> None:
     rng, index, now_ms = random.Random(1), DueIndex(), 5000
     due = {(n % 4, b"%d" % n): now_ms + int(10 ** rng.uniform(0, 13)) for n in range(2000)}
     for place, due_ms in due.items():
@@ -27,7 +27,7 @@ def test_timer_wheel_returns_every_key_on_time_and_only_a_few_times_early() -> N
     assert not due and max(early.values()) <= 4
 
 
-def test_distant_keys_share_buckets_and_discarded_keys_leave_nothing() -> None:
+def test_keys_due_far_in_the_future_share_buckets_and_empty_buckets_are_freed() -> None:
     index, keys = DueIndex(), [b"%d" % n for n in range(5000)]
     for second, key in enumerate(keys):
         index.add(0, key, 86_400_000 + 1000 * second, 0)

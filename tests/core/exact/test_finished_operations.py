@@ -34,7 +34,7 @@ def test_unfinished_operation_is_remembered_despite_later_ones() -> None:
     assert apply(pruned(content), add(slow[0], 5)) == (pruned(content), first)
 
 
-def test_late_copy_of_an_ended_operation_is_not_done_again() -> None:
+def test_late_duplicate_of_a_finished_operation_is_not_applied_again() -> None:
     clock, other = IdGenerator(b"11111"), IdGenerator(TWO)
     early = clock.begin(5, 1)
     content, _ = apply(Content(), add(early[0], clock.settled_ms))

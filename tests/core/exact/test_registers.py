@@ -49,7 +49,7 @@ BALLOTS = st.binary(max_size=60)
 # ---- acceptor ids and ballots
 
 
-def test_new_acceptor_id_is_greater_and_the_other_acceptors_keep_their_ids() -> None:
+def test_renewing_one_acceptor_id_increases_it_and_leaves_the_other_ids_unchanged() -> None:
     acceptor_ids = with_new_acceptor_id(ACCEPTOR_IDS, 1, b"12345678")
     assert (
         acceptor_id_of(acceptor_ids, 1)
@@ -72,7 +72,7 @@ def test_merging_acceptor_ids_keeps_the_greater_id_for_each_replica() -> None:
     assert merged_acceptor_ids(b"", both) is both
 
 
-def test_ballot_of_later_acceptor_ids_is_above_all_earlier_ballots() -> None:
+def test_ballots_are_ordered_by_acceptor_ids_then_counter_then_proposer() -> None:
     later = with_new_acceptor_id(ACCEPTOR_IDS, 2, b"a" * 8)
     high, low = make_ballot(ACCEPTOR_IDS, 1 << 60, OTHER), make_ballot(later, 1, ME)
     assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
@@ -146,7 +146,7 @@ def test_node_loses_its_right_to_vote_once_its_replica_moves_to_another_node() -
         assert held.given(ME, known) is held
 
 
-def test_transferred_votes_count_only_under_the_acceptor_id_of_the_source() -> None:
+def test_transfer_target_may_not_vote_if_the_sources_acceptor_id_was_superseded() -> None:
     """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
@@ -195,7 +195,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_promise_may_not_skip_the_log_while_a_failed_append_remains_in_it() -> None:
+def test_paxos_promise_must_be_logged_while_the_log_holds_a_failed_append() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])
@@ -219,7 +219,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_ballot_made_under_earlier_acceptor_ids_is_refused() -> None:
+def test_acceptor_refuses_a_ballot_created_before_any_acceptor_id_changed() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))

@@ -87,7 +87,7 @@ def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
-def test_new_node_with_a_full_disk_can_transfer_its_votes_to_the_next_owner() -> None:
+def test_transfer_target_may_vote_in_paxos_even_if_the_source_is_new_and_its_disk_full() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN, is_new=True)
     source.on_failed(cut_back=True)
@@ -105,7 +105,7 @@ def test_transfer_target_with_a_full_disk_can_pass_its_votes_to_the_next_owner()
     assert third.owner.acceptor.votes_for(0)
 
 
-def test_node_that_lost_its_votes_passes_on_no_right_to_vote() -> None:
+def test_transfer_target_may_not_vote_if_the_source_had_lost_its_paxos_state() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN)
     move_slot(source, target, 1)

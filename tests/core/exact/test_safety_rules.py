@@ -450,7 +450,7 @@ def test_reply_to_a_batch_has_a_result_for_each_operation() -> None:
     assert done.failures == ()
 
 
-def test_every_rule_has_a_scenario() -> None:
+def test_every_paxos_safety_rule_has_a_test_scenario() -> None:
     assert SCENARIOS.keys() == BREAKS.keys()
 
 
@@ -467,7 +467,7 @@ def test_lost_majority_blocks_a_key_until_the_loss_is_accepted() -> None:
     assert stage.put(1, b"more") == Outcome.DONE
 
 
-def test_accepted_loss_waits_for_an_owner_that_is_unreachable() -> None:
+def test_accept_loss_waits_for_an_unreachable_owner_that_may_still_have_the_data() -> None:
     stage = Stage()
     stage.put(0, b"kept")
     stage.lose_disk(0, 1)
@@ -498,7 +498,7 @@ def test_node_that_lost_its_votes_recovers_them_from_slow_owners(
     assert stage.nodes[0].owner.acceptor.votes_for(0)
 
 
-def test_keys_whose_votes_are_lost_are_refused_at_once() -> None:
+def test_requests_fail_at_once_if_a_majority_of_owners_lost_their_paxos_state() -> None:
     stage = Stage()
     stage.put(0, b"kept")
     stage.lose_disk(0, 1)

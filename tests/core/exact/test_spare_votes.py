@@ -108,7 +108,9 @@ def test_registers_left_by_a_transfer_do_not_revive_a_key_removed_since(monkeypa
     assert stage.get(1) is None
 
 
-def test_vote_recovery_takes_the_newer_of_two_copies_left_by_transfers(monkeypatch) -> None:
+def test_paxos_recovery_uses_the_newer_state_if_two_former_owners_still_have_a_copy(
+    monkeypatch,
+) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
     stage = committed()
     stage.release()

@@ -20,7 +20,9 @@ SEEDS = 50
     ("n", "part"),
     [(n, i) for n, times in ((3, 6), (5, 2), (2, 1), (1, 1)) for i in range(times)],
 )
-def test_every_history_is_linearizable_and_ends(n: int, part: int, seeds: range) -> None:
+def test_random_paxos_simulations_terminate_with_linearizable_histories(
+    n: int, part: int, seeds: range
+) -> None:
     count: Counter[str] = Counter()
     many = max(SEEDS, len(seeds) // 4)
     for seed in range(many * part, many * (part + 1)):

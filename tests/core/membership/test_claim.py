@@ -125,7 +125,7 @@ def test_layout_is_balanced_and_spread_over_zones_and_machines(
 
 @given(members())
 @costly
-def test_layout_has_at_most_one_owner_set_per_node(
+def test_initial_layout_has_no_more_distinct_replica_sets_than_nodes(
     drawn: tuple[list[Path], list[Fraction], int, int],
 ) -> None:
     paths, weights, q, n = drawn
@@ -184,7 +184,7 @@ def large_cluster(zones: str) -> tuple[list[Path], list[Fraction], int, int]:
 
 
 @pytest.mark.extended
-def test_layouts_are_those_of_earlier_releases() -> None:
+def test_initial_partition_assignment_is_the_same_as_in_earlier_releases() -> None:
     """Never update the digests: with another layout, existing clusters would lose their keys."""
     layouts = [initial_layout(*varied_cluster(seed)) for seed in range(200)]
     assert digest_of(layouts) == "29e6ba4ec458c091"

@@ -241,7 +241,7 @@ def test_suspect_timeout_adapts_to_late_heartbeats_but_not_to_faults() -> None:
     assert detector.silence_of(A, 14.0).suspect_s > 1.0
 
 
-def test_suspect_timeout_ignores_reconnects_and_pauses_of_observer() -> None:
+def test_adaptive_suspect_timeout_ignores_gaps_caused_by_reconnects_or_local_pauses() -> None:
     detector = watching(A)
     ticks(detector, 1, 20, heard=A)
     detector.on_down(A, 2.0)

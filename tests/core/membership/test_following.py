@@ -187,7 +187,7 @@ def test_second_replacement_waits_until_the_first_is_complete(report):
     assert len(model.placement.view.removals) == 2
 
 
-def test_nothing_is_replaced_while_w_machines_are_missing():
+def test_no_node_is_replaced_automatically_while_w_machines_are_down():
     model = Model(9, partitions=3)
     model.lose_owner(0)
     model.lose_owner(3)
@@ -228,7 +228,7 @@ def decided_but_unsent() -> tuple[Model, FollowerEffect]:
     return model, unsent
 
 
-def test_node_that_returns_before_its_replacement_is_published_is_emptied_first():
+def test_node_that_returns_during_its_replacement_is_drained_before_it_is_removed():
     model, unsent = decided_but_unsent()
     model.add("m3")
     model.moves, model.reports["n3"] = False, {"hints": {"n1": 1}}
@@ -306,7 +306,7 @@ def test_drained_node_is_not_removed_while_it_holds_data(report):
     assert model.nodes == "n1 n2 n3"
 
 
-def test_drain_waits_for_enough_machines():
+def test_drain_is_postponed_until_enough_other_machines_can_hold_all_replicas():
     model = Model(3)
     model.draining = {"m3"}
     model.run()
@@ -385,7 +385,7 @@ def test_temporary_node_starts_only_on_a_machine_with_enough_memory():
 
 @pytest.mark.parametrize("zones", [1, 3])
 @pytest.mark.parametrize("is_decided", [False, True])
-def test_machine_is_drained_while_a_replacement_is_held_back(is_decided, zones):
+def test_machine_is_drained_while_the_replacement_of_another_node_is_postponed(is_decided, zones):
     model = Model(6, zones)
     del model.machines["m6"]
     model.add("m7")
@@ -408,7 +408,7 @@ def test_machine_is_drained_while_a_replacement_is_held_back(is_decided, zones):
     )
 
 
-def test_drain_leaves_only_the_partitions_with_fewer_than_w_live_copies():
+def test_drain_moves_all_partitions_except_those_with_fewer_than_w_live_replicas():
     model = Model(5, w=3)
     drained, lost = (model.placement.owned(model.actors[one].node) for one in ("n1", "n5"))
     del model.machines["m5"]
@@ -440,7 +440,7 @@ def test_at_most_three_temporary_replacement_nodes_are_tried_if_none_starts():
 
 
 @pytest.mark.parametrize("rounds", range(1, 5))
-def test_temporary_node_is_removed_although_the_journal_is_lost(rounds):
+def test_temporary_replacement_node_is_removed_even_if_the_leader_loses_its_journal(rounds):
     model = Model()
     del model.machines["m4"]
     model.run(REPLACE_AFTER_S + rounds * ROUND_S)
@@ -449,7 +449,7 @@ def test_temporary_node_is_removed_although_the_journal_is_lost(rounds):
     assert model.nodes == "n1 n2 n3"
 
 
-def test_after_loss_of_the_journal_a_new_node_still_gets_data_and_a_drained_node_is_reported():
+def test_leader_that_lost_its_journal_still_fills_a_new_node_and_reports_a_drained_node():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

@@ -56,7 +56,7 @@ def test_feature_level_of_older_release_is_derived_from_its_status(
     assert level_from_status(status) == level
 
 
-def test_feature_begins_only_once_all_nodes_have_its_level() -> None:
+def test_feature_is_enabled_only_once_all_nodes_are_known_to_support_it() -> None:
     levels, known = Levels(), view(record(A, FIRST_REVISION), record(B, 0))
     assert levels.without_level(known) == [record(B, 0)]
     assert not levels.all_support(Level.EXACT, known, [A, B])

@@ -84,7 +84,7 @@ def test_removed_node_gives_away_all_replicas_and_little_else_moves(nodes: int) 
     assert len(made.moves) <= due * 1.4
 
 
-def test_a_replacement_gets_exactly_what_the_dead_node_had() -> None:
+def test_replacement_node_is_assigned_exactly_the_replicas_of_the_dead_node() -> None:
     before = ring(5)
     made = plan(before, replaced={"n3": member(9)})
     assert {(move.source, move.target) for move in made.moves} == {(member(3).node, member(9).node)}

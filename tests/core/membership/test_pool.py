@@ -78,7 +78,9 @@ def test_scaling_names_the_coordinators_to_start_and_to_end(
 
 
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
-def test_departure_record_wins_whatever_the_clock_shows(clock_ms: int, chance: bytes) -> None:
+def test_coordinators_departure_record_overrides_its_membership_record_despite_clock_skew(
+    clock_ms: int, chance: bytes
+) -> None:
     own = record("c1", NOW_MS, chance)
     word = leave_record(own, clock_ms)
     for view in (View().with_records([own, word]), View().with_records([word]).with_records([own])):
@@ -102,7 +104,7 @@ def test_restarted_coordinator_refutes_the_record_that_says_it_has_left(
     assert names(said) == ["c1", "c2"] and find_leave_record("c1", said) is None
 
 
-def test_coordinators_that_do_not_stay_are_marked_as_departed() -> None:
+def test_coordinators_missing_from_the_list_to_keep_are_marked_as_departed() -> None:
     view = View().with_records(map(record, ("c1", "c2", "c3")))
     left = with_leave_records(view, ("c1", "c9"), NOW_MS)
     assert names(left) == ["c1"]
@@ -123,7 +125,7 @@ def test_failover_order_contains_each_coordinator_once(outstanding: list[int], t
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_less_loaded_of_two_coordinators_is_first_and_pairs_rotate(count: int) -> None:
+def test_client_tries_the_less_loaded_of_a_rotating_pair_of_coordinators_first(count: int) -> None:
     turns = range(7, 7 + count * (count - 1))
     firsts = Counter(try_order([0] * count, turn)[0] for turn in turns)
     assert firsts == dict.fromkeys(range(count), count - 1), "idle coordinators take turns"

@@ -117,7 +117,7 @@ def machines(count: int, zones: str) -> list[Member]:
         ("a", (6, 12, 24, 48), 120),
     ],
 )
-def test_grown_ring_has_few_owner_lists_and_even_first_owners(
+def test_growing_a_ring_keeps_preference_lists_few_and_their_first_nodes_balanced(
     zones: str, sizes: Sequence[int], most_lists: int
 ) -> None:
     ring = claim(machines(3, zones), 1024)
@@ -129,7 +129,7 @@ def test_grown_ring_has_few_owner_lists_and_even_first_owners(
     assert max(Counter(ring.slots[::3]).values()) <= 1.1 * 1024 / sizes[-1]
 
 
-def test_balanced_layout_with_many_owner_lists_and_uneven_first_owners_is_not_changed() -> None:
+def test_rebalancing_moves_nothing_just_to_tidy_preference_lists_if_shares_are_equal() -> None:
     rows: list[Row] = list(product(range(3), range(3, 6), range(6, 9)))
     assert rebalance_slots(rows, nodes_in("aaabbbccc"), [ONE] * 9) == rows
 

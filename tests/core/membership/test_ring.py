@@ -81,7 +81,7 @@ def test_first_digest_byte_decides_the_partition_if_q_divides_256(key: bytes, q:
     assert partition_of(key, q) == hashlib.md5(key).digest()[0] * q >> 8
 
 
-def test_eight_digest_bytes_do_not_decide_the_partition_for_every_q(
+def test_last_eight_md5_bytes_can_affect_the_partition_of_a_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The last eight bytes can carry into the result. No such key is known, so MD5 is mocked."""

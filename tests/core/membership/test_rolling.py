@@ -40,7 +40,7 @@ def test_outdated_nodes_restart_before_outdated_coordinators() -> None:
 
 
 @pytest.mark.parametrize("state", ["ending", "leaving", GONE])
-def test_half_restarted_member_is_first_whatever_version_it_runs(state: str) -> None:
+def test_rolling_restart_begins_with_a_member_whose_restart_was_interrupted(state: str) -> None:
     assert restart_order([node("n1", "1"), coordinator("c1", "2", state)], "2") == ("c1", "n1")
 
 

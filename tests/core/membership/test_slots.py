@@ -52,7 +52,7 @@ def slot_of(node: bytes) -> int:
 # Members.
 
 
-def test_ring_of_an_empty_view_is_the_configs_ring() -> None:
+def test_empty_membership_view_gives_the_initial_ring_of_the_cluster_config() -> None:
     assert RING == CONFIG.ring() == FOUNDED.founded
     assert knowing(View()) is FOUNDED
 
@@ -67,7 +67,7 @@ def test_coordinator_is_not_in_the_ring() -> None:
     assert knowing(View().with_records([record("e", role=COORDINATOR_ROLE)])).ring is RING
 
 
-def test_transfer_request_alone_keeps_the_same_ring_object() -> None:
+def test_pending_transfer_request_does_not_create_a_new_ring_object() -> None:
     """A new ring object could be mistaken for a ring change."""
     slot = slot_of(A)
     requested = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", B)}))
@@ -82,7 +82,7 @@ def test_membership_record_overrides_the_zone_and_weight_in_the_cluster_config()
 # Ownership.
 
 
-def test_replica_belongs_to_the_node_that_it_was_given_to() -> None:
+def test_ownership_record_in_the_view_moves_only_its_replica_to_the_named_node() -> None:
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(1, E)})))
     assert found.ring.slots[slot] == E
@@ -103,7 +103,7 @@ def test_replicas_follow_a_chain_of_replacements() -> None:
     assert ring.slots == tuple(F if owner == A else owner for owner in RING.slots)
 
 
-def test_replicas_of_nodes_that_replace_each_other_go_to_other_nodes() -> None:
+def test_two_nodes_recorded_as_each_others_replacement_both_lose_all_replicas() -> None:
     ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: A}))).ring
     assert not {A, E} & set(ring.slots)
 
@@ -174,7 +174,7 @@ def test_transfer_request_is_listed_for_the_replicas_owner() -> None:
     assert not found.is_requested((slot // 3 + 1) % 8, E)
 
 
-def test_transfer_request_is_void_once_the_replica_has_changed_hands() -> None:
+def test_transfer_request_is_dropped_once_the_replica_has_another_owner() -> None:
     """The request was planned for the old owner, so any change of owner invalidates it."""
     slot = slot_of(A)
     requested = knowing(
@@ -186,7 +186,7 @@ def test_transfer_request_is_void_once_the_replica_has_changed_hands() -> None:
     assert slot not in given_to_f.view.transfer_requests
 
 
-def test_transfer_request_for_a_later_generation_waits() -> None:
+def test_transfer_request_for_a_future_ownership_generation_is_kept_but_not_started() -> None:
     slot = slot_of(A)
     early = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(1, b"1", E)}))
@@ -196,7 +196,7 @@ def test_transfer_request_for_a_later_generation_waits() -> None:
     assert early.learn(View(slots={slot: Slot(1, B)})).view.transfer_requests
 
 
-def test_transfer_to_an_absent_node_or_present_owner_is_not_begun() -> None:
+def test_transfer_does_not_start_if_the_target_is_no_member_or_already_owns_the_partition() -> None:
     slot = slot_of(A)
     transfer_requests = View(transfer_requests={slot: TransferRequest(0, b"1", E)})
     assert knowing(transfer_requests).under_way == {}, "the receiver is not a known member"
@@ -238,7 +238,7 @@ def test_request_to_transfer_a_replica_to_its_current_owner_cancels_the_pending_
     assert done.cancellations(A) == {} and done.ring is back.ring
 
 
-def test_request_to_transfer_to_a_removed_node_or_co_owner_cancels_the_pending_transfer() -> None:
+def test_pending_transfer_is_cancelled_if_redirected_to_a_removed_node_or_an_owner() -> None:
     """Otherwise, the first target's promise to keep the slot would block other transfers."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
@@ -274,14 +274,14 @@ def test_replacement_claims_its_replicas_with_a_higher_generation() -> None:
     assert second == {at: Slot(2 * GENERATION_JUMP, F) for at in due}
 
 
-def test_replica_given_away_before_a_replacement_is_not_inherited() -> None:
+def test_replacement_node_does_not_inherit_a_replica_that_the_old_node_transferred_away() -> None:
     slot = slot_of(A)
     given = View(slots={slot: Slot(1, F)})
     found = knowing(merge_views(joined("ef"), View(removals={A: E}))).learn(given)
     assert found.ring.slots[slot] == F and slot not in found.inherited(E)
 
 
-def test_replica_assigned_to_a_not_yet_known_node_is_held_by_another_only_provisionally() -> None:
+def test_node_does_not_inherit_a_replica_whose_assigned_owner_is_merely_not_yet_known() -> None:
     """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("e"), View(removals={B: E}, slots={slot: Slot(1, F)})))
@@ -306,7 +306,7 @@ def test_conflicting_claims_to_a_replica_resolve_alike_in_any_order(
     assert found.view.slots[slot] == Slot(GENERATION_JUMP, max(D, E))
 
 
-def test_nodes_that_get_replicas_of_a_removed_node_claim_them() -> None:
+def test_remaining_nodes_inherit_all_replicas_of_a_removed_node() -> None:
     found = knowing(View(removals={A: NOBODY}))
     due = [found.inherited(node) for node in (B, C, D)]
     assert sorted(slot for of in due for slot in of) == [

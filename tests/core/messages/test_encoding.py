@@ -192,7 +192,7 @@ def test_retry_flag_is_encoded_only_if_it_is_set() -> None:
         assert from_fields(message.KIND, to_fields(again)) == again != message
 
 
-def test_a_request_can_be_sent_without_its_newest_options() -> None:
+def test_request_options_can_be_truncated_to_omit_the_retry_flag() -> None:
     options = RequestOptions(2, True, again=True)
     assert not options.is_basic
     basic = options.first(len(options.fields) - 1)

@@ -161,7 +161,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_duplicate_wakeups_for_building_the_sorted_key_index_stop_at_the_next_tick(
+def test_tick_cancels_redundant_wakeups_while_the_key_index_is_being_sorted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)

@@ -86,7 +86,7 @@ def test_subscriber_and_server_agree_on_the_watches_after_any_order_of_events():
         assert not link.wanted and link.far._bytes == 0, seed
 
 
-def test_overtaken_notification_does_not_end_a_watch_that_was_added_again():
+def test_notification_from_an_old_poll_does_not_end_a_watch_that_was_added_again():
     near, watch = Subscription(ID, Poll), (b"k", 1)
     for change in (near.add, near.remove, near.add):
         change(watch)
@@ -140,7 +140,7 @@ def watching(key):
     return waits, waits.take_poll()
 
 
-def test_waiter_does_not_get_a_read_that_began_before_its_call():
+def test_waiter_never_gets_the_result_of_a_read_that_began_before_its_wait():
     waits = Waits(ID)
     waits.add(b"k", 0, "early", 0.0)
     waits.take_reads(0.0)

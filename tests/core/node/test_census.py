@@ -90,7 +90,7 @@ def _filled(keys: dict[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 @pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
-def test_tables_without_lifetimes_are_counted_exactly_without_a_scan(
+def test_live_keys_are_counted_exactly_without_a_scan_if_none_has_a_ttl(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(census, "BUDGET", 1)

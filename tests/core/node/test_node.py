@@ -104,7 +104,7 @@ def test_write_is_acknowledged_after_apply_append_or_fsync_as_its_durability_req
     assert [step for step, out in steps.items() if answers(out)] == [level.answers_after]
 
 
-def test_answer_at_durability_written_waits_for_the_append() -> None:
+def test_write_with_durability_written_is_acknowledged_after_the_log_append() -> None:
     at = node("written")
     assert [type(effect) for effect in ask(at, mint(b"k", b"v"))] == [Persist]
     assert [type(effect) for effect in at.on_appended(1)] == [SendReply]
@@ -157,7 +157,9 @@ def test_fast_path_gives_the_same_result_whether_its_log_record_is_queued_or_app
 
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
-def test_fast_reads_are_answered_at_once_if_the_log_has_everything(durability: str) -> None:
+def test_fast_path_reads_are_answered_at_once_only_if_no_write_awaits_logging(
+    durability: str,
+) -> None:
     at = node(durability)
     assert at.ready_replies(READ) == b"read "
     assert at.ready_replies(mixed()) == b"", "the results also include a write"
@@ -246,7 +248,9 @@ def test_answer_at_durability_memory_waits_if_the_log_is_far_behind(
 
 
 @pytest.mark.parametrize("durability", ["memory", "written", "synced"])
-def test_a_durable_answer_waits_for_the_fsync_at_every_level(durability: str) -> None:
+def test_merge_flagged_durable_is_acknowledged_after_fsync_at_every_durability_level(
+    durability: str,
+) -> None:
     """The sender deletes its own copy when it gets this answer (rule durable-release)."""
     at = node(durability)
     assert answers(ask(at, merge_of(b"k", HELD, durable=True))) == []
@@ -357,7 +361,7 @@ _events = st.lists(
 
 
 @given(_events, st.sampled_from(["written", "synced"]))
-def test_every_request_is_answered_once_and_only_after_the_log(
+def test_every_request_is_answered_once_and_no_reply_contains_unpersisted_data(
     events: list[str], durability: str
 ) -> None:
     at, asked, answered, logged, synced, runs = node(durability), 0, set(), 0, 0, 1
@@ -468,7 +472,7 @@ def test_reply_to_an_unrelated_merge_does_not_confirm_a_hinted_handoff() -> None
     assert not at.replica.hints.of(b"k")
 
 
-def test_registers_are_sent_to_a_recovering_acceptor_only_once_the_view_is_on_disk() -> None:
+def test_node_saves_its_membership_view_before_it_sends_paxos_state_to_a_recovering_peer() -> None:
     at, settings = node(), Settings(partitions=2)
     known = placement(Ring(2, 1, (Member(A, "a"), Member(B, "b")), (A, B)), settings)
     at.begin_exact(ExactOwner(A, settings, known, [{}, {}]))

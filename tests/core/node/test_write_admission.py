@@ -105,7 +105,7 @@ def test_full_node_accepts_replication_up_to_a_higher_memory_limit() -> None:
         assert isinstance(settled(at, ask(at, harmless)), Merged)
 
 
-def test_memory_counts_as_full_until_a_little_room_is_free() -> None:
+def test_full_memory_counts_as_full_until_usage_falls_a_margin_below_the_limit() -> None:
     memory, seen = MemoryUsage(), []
     for used in (999, 1000, 999, 985, 979, 999):
         memory.on_sample(used, 0, 1000)
@@ -215,7 +215,7 @@ def test_nodes_sharing_a_disk_take_snapshots_while_there_is_room_for_all_of_them
     assert snapshots
 
 
-def test_early_snapshot_is_wanted_only_if_it_fits_and_frees_enough() -> None:
+def test_low_disk_space_triggers_a_snapshot_only_if_it_fits_and_frees_enough_space() -> None:
     roomy = DiskSpace(10**12, 10**12, 10**9, 10**9, 10**9, 3)
     assert not roomy.is_tight and not roomy.wants_snapshot
     assert DiskSpace(100 * MIB, 10**12, 50 * MIB, 80 * MIB, 80 * MIB).wants_snapshot

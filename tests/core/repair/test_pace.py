@@ -27,12 +27,12 @@ def test_background_requests_take_their_share_of_the_time(took_ms: int) -> None:
         assert share * 0.9 <= used <= share * 1.2 + 0.04
 
 
-def test_ten_times_slower_answers_allow_a_tenth_of_the_requests() -> None:
+def test_repair_request_rate_falls_tenfold_if_replies_are_ten_times_slower() -> None:
     quiet, busy = asked_in_ten_seconds(5), asked_in_ten_seconds(50)
     assert 8 <= quiet / busy <= 12
 
 
-def test_urgent_repair_is_not_limited_to_its_share_of_the_time() -> None:
+def test_urgent_repair_is_exempt_from_the_time_budget_of_background_work() -> None:
     assert asked_in_ten_seconds(10, is_urgent=True) >= 990
 
 
@@ -44,7 +44,7 @@ def test_lost_answer_pauses_background_work_for_a_bounded_time() -> None:
     assert waits <= MAX_PAUSE_S / 0.25
 
 
-def test_byte_budget_limits_all_work_and_does_not_accumulate() -> None:
+def test_byte_rate_limit_applies_to_urgent_repair_too_and_does_not_accumulate_while_idle() -> None:
     limiter = RateLimiter(1000, 0.25)
     limiter.on_tick(0)
     limiter.on_tick(60_000)

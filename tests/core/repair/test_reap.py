@@ -244,7 +244,7 @@ def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
     assert at.replica.maps[0] == {b"k": state(live)}
 
 
-def test_expired_value_is_purged_after_an_hour_with_the_same_digest() -> None:
+def test_payload_is_dropped_an_hour_after_expiry_without_changing_the_keys_digest() -> None:
     held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
     at = node(B, k=held)
     assert at.on_tick(0, 5_000 + HOUR_MS - 1, NOBODY) == []

@@ -93,7 +93,7 @@ def test_rebuild_requests_carry_the_epoch_of_the_current_ring() -> None:
     assert first.epoch == third.epoch == world.ring.epoch_of(0)
 
 
-def test_rebuild_needs_one_complete_owner_if_w_equals_n() -> None:
+def test_rebuild_reads_only_one_intact_replica_if_w_equals_n() -> None:
     world = World(n=3, w=3)
     world.tick()
     world.tick()
@@ -129,7 +129,7 @@ def test_rebuild_from_incomplete_owners_needs_all_of_them() -> None:
     assert not world.doubted
 
 
-def test_rebuild_reads_an_owner_again_once_its_copy_is_complete(
+def test_rebuild_rereads_a_source_replica_that_was_incomplete_during_the_first_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """During the first read, the owner may have received keys that belong on earlier pages."""
@@ -231,7 +231,7 @@ def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
     assert world.rebuild._in_flight == MAX_PARALLEL, "without clients, pages are read in parallel"
 
 
-def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
+def test_rebuild_requests_a_page_again_if_logging_the_page_failed() -> None:
     world = World(n=2, w=2)
     (other,) = world.others
     world.held[other] = {b"k": b"v"}
@@ -282,7 +282,7 @@ def test_malformed_page_is_not_merged(page: Copied) -> None:
     assert world.rebuild.on_page(asked.node, asked.message, page) == []
 
 
-def test_empty_page_ends_the_copy_whatever_size_it_claims() -> None:
+def test_rebuild_stops_reading_a_replica_at_an_empty_page() -> None:
     world = World(n=2, w=2)
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     assert world.rebuild.on_page(asked.node, asked.message, Copied([], [], 0, True)) == []

@@ -26,7 +26,7 @@ def test_source_keeps_its_copy_and_cannot_be_removed_until_the_target_confirms()
     assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_commit() -> None:
+def test_source_resends_a_partition_to_the_replacement_of_a_dead_transfer_target() -> None:
     at = published()
     at.away = frozenset({B})
     at.run()
@@ -36,7 +36,7 @@ def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_commit() -
     assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_again_to_a_target_that_lost_its_disk_after_the_commit() -> None:
+def test_source_resends_a_partition_if_the_target_loses_its_disk_after_the_transfer() -> None:
     at = published()
     at.disks[B], at.granted[B] = [{}], {}
     at.start(B)
@@ -44,7 +44,7 @@ def test_copy_goes_again_to_a_target_that_lost_its_disk_after_the_commit() -> No
     assert at.held(B) == keys(3) and at.held(A) == {}
 
 
-def test_source_that_restarts_before_the_confirmation_delivers_its_copy() -> None:
+def test_transfer_source_that_restarts_resends_the_partition_to_a_target_that_lost_it() -> None:
     at = published()
     at.disks[B], at.granted[B] = [{}], {}
     at.start(A)

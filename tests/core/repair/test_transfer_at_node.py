@@ -199,7 +199,7 @@ def answer_of(question: Any) -> Any:
     return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
-def test_transfer_committed_while_another_ownership_change_is_published_is_published_next() -> None:
+def test_transfer_committed_during_a_ring_update_is_published_in_the_next_ring_update() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
     source = source_at(requested())
     asked = source.on_tick(1000, frozenset())
@@ -216,7 +216,7 @@ def test_transfer_committed_while_another_ownership_change_is_published_is_publi
     assert source._replica.unconfirmed == {0} and source._completed == 1
 
 
-def test_partition_held_in_place_of_an_unknown_owner_refuses_writes() -> None:
+def test_node_refuses_writes_to_a_partition_whose_assigned_owner_is_not_yet_known() -> None:
     at = known().learn(View(slots={FIRST: Slot(1, node_id("z"))}))
     instead = at.ring.slots[FIRST]
     source = TransferSource(replica(instead, known()), SETTINGS)
@@ -257,7 +257,7 @@ def test_transfer_commit_is_refused_if_another_source_has_offered_the_partition_
 
 
 @pytest.mark.parametrize("is_over", [False, True])
-def test_replaced_node_takes_no_copies_and_keeps_its_data(is_over: bool) -> None:
+def test_replaced_node_refuses_hinted_writes_and_keeps_its_data(is_over: bool) -> None:
     """A replaced node would never deliver new hinted copies (rule single-writer)."""
     here = known().learn(View(slots={FIRST: Slot(1, D)}, removals={A: D} if is_over else {}))
     at = Node(replica(A, here), SETTINGS, here)

@@ -144,7 +144,7 @@ def test_busy_partition_is_compared_again_before_its_transfer_blocks_writes() ->
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_target_that_is_still_hashing_is_asked_once_per_tick(
+def test_transfer_source_polls_once_per_tick_while_the_target_builds_its_merkle_tree(
     monkeypatch: pytest.MonkeyPatch, is_closed: bool
 ) -> None:
     """Asking again immediately would keep both nodes in a busy loop."""
@@ -270,7 +270,7 @@ def test_ring_of_many_partitions_completes_more_transfers_per_batch() -> None:
 
 
 @pytest.mark.extended
-def test_partition_written_faster_than_sent_moves_without_pauses(
+def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With pauses, too many changes would remain at closing, and the transfer would never end."""
@@ -592,7 +592,7 @@ def test_writes_are_unblocked_at_once_if_the_transfer_target_is_unreachable() ->
     assert isinstance(at.put(A, b"k"), Minted)
 
 
-def test_other_replicas_go_first_after_a_failed_transfer() -> None:
+def test_failed_transfer_is_retried_only_after_the_other_pending_transfers() -> None:
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -711,7 +711,7 @@ def test_new_owner_is_published_only_once_while_the_disk_is_slow() -> None:
 # Inherited slots.
 
 
-def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
+def test_replacement_node_refuses_writes_until_the_other_owners_know_of_it() -> None:
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}))
     assert at.placements[C].ring.owners(0) == (C, B)
@@ -736,7 +736,7 @@ def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
     assert not at.nodes[C].source.closed and isinstance(at.put(C, b"k"), Minted)
 
 
-def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
+def test_replacement_node_starts_rebuilding_only_once_the_other_owners_know_of_it() -> None:
     """Until then, the other owners may accept writes whose quorum counts the replaced node."""
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}))
@@ -772,7 +772,7 @@ def test_replacement_node_claims_a_partition_only_once_its_current_owners_know_o
     assert not at.published, "the new owner D does not know the replacement"
 
 
-def test_inherited_replica_is_not_transferred_before_its_ownership_is_published() -> None:
+def test_replacement_node_transfers_no_replica_before_announcing_that_it_owns_it() -> None:
     at = World(SHARED, {B: [keys(3)]}, transfer_requests={0: transfer_request(D)})
     at.learn(C, View(removals={A: C}))
     for _ in range(5):

@@ -61,7 +61,7 @@ def moved(held_by: bytes = A) -> World:
 # Promises.
 
 
-def test_owner_refuses_the_offer_of_a_second_copy() -> None:
+def test_node_refuses_the_transfer_of_a_partition_that_it_already_owns() -> None:
     at = World(SHARED, {})
     assert code_of(at.ask(B, FIRST)) == Code.BAD_REQUEST
 
@@ -161,7 +161,7 @@ def test_target_drops_received_data_once_the_transfer_is_cancelled() -> None:
     assert isinstance(at.ask(C, Offer(0, 0, 2)), Offered)
 
 
-def test_offer_is_void_after_the_replica_changed_hands() -> None:
+def test_transfer_commit_is_refused_if_the_replica_changed_owner_since_the_offer() -> None:
     at = World(SHARED, {})
     token = offered(at, C)
     at.learn(C, View(slots={0: Slot(1, D)}))
@@ -201,7 +201,7 @@ def test_source_deletes_its_copies_after_the_replica_has_moved() -> None:
     assert at.held(A) == {} == at.disks[A][0]
 
 
-def test_owner_keeps_its_copies() -> None:
+def test_cleanup_of_unowned_partitions_does_not_delete_keys_of_an_owned_partition() -> None:
     at = World(ALONE, {A: [keys(3)]})
     at.run(5)
     assert at.held(A) == keys(3)
@@ -249,7 +249,7 @@ def test_transferred_copies_are_deleted_without_being_sent_again() -> None:
     assert not at.nodes[A].replica.transferred_to, "the slot is back at A"
 
 
-def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
+def test_source_sends_transferred_keys_to_the_replacement_of_a_lost_target() -> None:
     """With N = 1, the source's leftover copy is the last one and must not be deleted."""
     at = moved()
     at.away = frozenset({B})
@@ -278,7 +278,7 @@ def test_cleanup_of_an_unowned_partition_keeps_copies_with_hints() -> None:
     assert at.held(A).keys() == {b"k0001"}
 
 
-def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
+def test_cleanup_after_a_transfer_keeps_a_key_that_is_now_needed_for_hinted_handoff() -> None:
     at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
     at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
@@ -289,7 +289,7 @@ def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
     assert at.held(B).keys() == {kept}
 
 
-def test_copies_are_kept_while_their_replica_is_offered() -> None:
+def test_transfer_target_keeps_received_keys_until_the_transfer_session_expires() -> None:
     at = World(ALONE, {B: [keys(3)]})
     offered(at, B)
     for _ in range(2):
@@ -303,7 +303,7 @@ def test_copies_are_kept_while_their_replica_is_offered() -> None:
     assert at.held(B) == {} and at.held(A) == keys(3)
 
 
-def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
+def test_node_keeps_keys_of_an_unowned_partition_while_it_is_the_transfer_target() -> None:
     """A restarted source can then reuse the keys that it had already sent."""
     at = World(ALONE, {B: [keys(3)], C: [keys(3)]})
     at.learn(B, View(transfer_requests={0: transfer_request(B)}))

@@ -117,7 +117,7 @@ def test_durable_merge_waits_for_the_log_even_if_nothing_changes() -> None:
     assert reply == Reply("peer", Merged(), after=1, durable=True)
 
 
-def test_durable_merge_does_not_wait_for_an_undone_log_position() -> None:
+def test_durable_merge_does_not_wait_for_a_log_record_that_was_rolled_back() -> None:
     """Log position 2 was rolled back, so an answer that waited for it would never be sent."""
     node = replica()
     held = put(node, b"k", b"v")
@@ -220,7 +220,7 @@ def test_new_sibling_is_sent_and_logged_without_the_existing_siblings(delta_thre
     assert logged == node.maps[OWNED] == other.maps[OWNED]
 
 
-def test_put_that_shrinks_the_siblings_is_accepted_over_the_bound() -> None:
+def test_put_that_reduces_siblings_is_accepted_even_above_the_sibling_size_limit() -> None:
     """Merges can exceed the limit, and a client must still be able to resolve some siblings."""
     node = replica(settings=Settings(partitions=2, limits=Limits(sibling_bytes=1_000)))
     versions = [version(dot("b", n), bytes((n,)) * 600) for n in (1, 2, 3, 4)]
@@ -301,7 +301,7 @@ def test_failed_append_restores_the_hint_of_a_deleted_copy() -> None:
 # Retries (rule known-outcomes).
 
 
-def test_a_retry_at_the_same_node_is_the_same_put() -> None:
+def test_put_retried_at_the_same_node_creates_no_second_version() -> None:
     node = replica()
     first = node.on_mint("co", mint(b"k", b"v"), NOW)
     (reply,) = again = node.on_mint("co", mint(b"k", b"v"), NOW + 5)
@@ -311,7 +311,7 @@ def test_a_retry_at_the_same_node_is_the_same_put() -> None:
     assert minted(again) == minted(first) and reply.after == 0
 
 
-def test_retry_at_a_node_that_merged_the_put_is_the_same_put() -> None:
+def test_put_retried_at_a_node_that_got_it_by_replication_creates_no_second_version() -> None:
     one, other = replica(A), replica(B)
     held = put(one, b"k", b"v")
     other.on_merge("co", merge_of(b"k", held))
@@ -327,7 +327,7 @@ def test_retry_of_a_replaced_put_changes_nothing() -> None:
     assert again.contexts == [seen(dot("a", 1))]
 
 
-def test_the_same_put_id_with_another_value_is_another_put() -> None:
+def test_put_that_reuses_a_put_id_with_another_value_is_not_deduplicated() -> None:
     node = replica()
     put(node, b"k", b"v1", CONCURRENT)
     assert len(shown(put(node, b"k", b"v2", CONCURRENT))) == 2

@@ -116,7 +116,7 @@ def test_duplicate_of_a_deleted_put_shows_no_value() -> None:
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 
 
-def test_clock_keeps_only_the_newest_duplicate_markers_of_absent_puts() -> None:
+def test_clock_drops_the_oldest_deduplication_markers_except_those_of_stored_versions() -> None:
     held = SECOND
     for number in range(MAX_IDLE_MARKS + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
@@ -211,7 +211,7 @@ def test_put_that_was_overwritten_at_a_fallback_replica_hides_its_retry_at_an_ow
     assert list(read(owner.maps[OWNED][b"k"]).values()) == [b"new"]
 
 
-def test_context_of_a_chain_of_puts_at_a_fallback_replica_stops_growing() -> None:
+def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica() -> None:
     stand_in, context = replica(A, owned=()), None
     for i in range(3 * MAX_IDLE_MARKS):
         put_id = (NOW_MS + i).to_bytes(6, "big") + b"chance...."
@@ -233,7 +233,7 @@ def test_late_duplicate_of_a_put_stays_visible_if_it_overwrote_the_newer_value()
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_key_with_an_outdated_duplicate_is_sent_once_to_reachable_replicas_after_logging() -> None:
+def test_node_that_finds_an_overwritten_duplicate_put_logs_the_fix_and_sends_it_once() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))

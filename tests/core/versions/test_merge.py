@@ -121,7 +121,7 @@ def test_merge_all_equals_merging_one_by_one(history: History) -> None:
 
 @pytest.mark.extended
 @given(histories)
-def test_merge_is_the_union_of_what_two_copies_know(history: History) -> None:
+def test_merge_of_two_states_matches_the_union_of_their_causal_histories(history: History) -> None:
     for (a, left), (b, right) in product(history.states[-5:], repeat=2):
         twin = TwinNode(history.past, left.known | right.known)
         history.check(merge(a, b), twin)

@@ -52,7 +52,7 @@ def test_simple_state_is_a_fixed_header_followed_by_its_value() -> None:
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_state_whose_clock_is_ahead_of_its_version_does_not_qualify_for_shortcuts() -> None:
+def test_state_does_not_count_as_simple_if_its_clock_is_ahead_of_its_only_version() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -165,7 +165,7 @@ def test_non_canonical_bytes_are_refused(data: bytes) -> None:
         decode_strict(data)
 
 
-def test_state_with_versions_is_refused_as_a_clock() -> None:
+def test_clock_decoder_refuses_a_state_that_contains_versions() -> None:
     with pytest.raises(MalformedStateError):
         decode_clock(SIMPLE)
     assert decode_clock(clock_of(SIMPLE)) == clock({A: 2})
@@ -220,7 +220,7 @@ def test_a_changed_byte_gives_another_canonical_state_or_is_refused(
 
 @pytest.mark.extended
 @given(histories, st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), max_size=2))
-def test_is_canonical_agrees_with_decode_strict(
+def test_canonical_check_and_strict_decoder_agree_on_randomly_corrupted_states(
     history: History, changes: list[tuple[int, int]]
 ) -> None:
     for held in [SIMPLE, *(one for one, _ in history.states)]:
@@ -230,7 +230,7 @@ def test_is_canonical_agrees_with_decode_strict(
         assert is_canonical(held) and is_canonical(bytes(changed)) == _is_taken(bytes(changed))
 
 
-def test_is_canonical_agrees_with_decode_strict_for_simple_states() -> None:
+def test_canonical_check_and_strict_decoder_agree_on_corrupted_single_version_states() -> None:
     for kind in (Kind.TOMBSTONE, Kind.PURGED):
         assert not is_canonical(SIMPLE[:63] + bytes([kind]) + SIMPLE[64:])
     for at in range(PAYLOAD_AT):
@@ -281,7 +281,7 @@ def test_clock_built_from_dots_covers_exactly_those_dots(pairs: list[tuple[str, 
 
 
 @given(histories)
-def test_digest_is_the_hash_of_the_purged_state(history: History) -> None:
+def test_digest_is_the_hash_of_the_state_without_its_payloads(history: History) -> None:
     for held, _ in history.states[-4:]:
         whole = decode(held)
         body = encode(State(whole.clock, tuple(map(purged, whole.versions))))

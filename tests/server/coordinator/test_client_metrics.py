@@ -63,7 +63,7 @@ def test_request_not_from_a_client_is_answered_but_not_counted() -> None:
     assert replies == [SHUTTING_DOWN] and not counted(answers.metrics(None))
 
 
-def test_metric_series_exists_before_its_first_failure() -> None:
+def test_failure_counters_are_exported_as_zero_before_any_failure() -> None:
     """A failure counter starts at 0, or Prometheus would miss its first increase."""
     rows = ClientMetrics().metrics(None)["dynamo_operations_total"]
     assert ["get", "failed", 0] in rows and ["put", "unknown", 0] in rows

@@ -325,7 +325,7 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_garbage_collected_write_counts_as_lost_only_if_its_overwrite_is_lost(
+def test_checker_counts_a_garbage_collected_write_as_lost_only_if_the_overwriting_write_is_lost(
     collected, destroyed, left, lost
 ) -> None:
     def state(writers):

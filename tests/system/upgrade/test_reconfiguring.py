@@ -113,7 +113,7 @@ def test_later_starts_keep_changed_settings_and_refuse_weaker_ones(fake):
 
 
 @pytest.mark.parametrize(("names", "order"), [(None, ALL), (["c2", "n3"], ["n3", "c2"]), ([], [])])
-def test_restart_takes_only_the_named_members(fake, names, order):
+def test_only_the_named_members_are_restarted(fake, names, order):
     assert [*reconfiguring.restart("carts", names, False, 5).members] == fake.done == order
 
 

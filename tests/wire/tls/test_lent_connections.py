@@ -161,7 +161,9 @@ class TestBlockingClient:
 
     @pytest.mark.parametrize("cut", [3, -1])
     @pytest.mark.parametrize("is_reclaimed", [False, True])
-    def test_record_may_arrive_in_pieces(self, setup, cut, is_reclaimed):
+    def test_put_succeeds_if_the_tls_record_of_its_reply_arrives_in_pieces(
+        self, setup, cut, is_reclaimed
+    ):
         one, sender = setup.coordinator, setup.requests.sender
 
         def answer(message):

@@ -110,7 +110,9 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
         assert not listener.strangers and listener.counts["refused"] == 1
 
 
-def test_silent_server_causes_busy_error_only_if_connect_was_given_extra_time(on_net: Any) -> None:
+def test_connect_reports_a_silent_server_as_busy_only_if_given_an_extended_timeout(
+    on_net: Any,
+) -> None:
     @on_net
     async def _(net: Any) -> None:
         async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
