@@ -11,7 +11,7 @@ from dynamo_ray.resolvers import Sibling
 
 
 class MergingType(NamedTuple):
-    """The functions of a value type whose siblings merge without a resolver, such as a CRDT."""
+    """Functions that recognise, decode and merge values of a self-merging type, such as a CRDT."""
 
     magic: bytes  # begins every such value
     matches: Callable[[bytes], bool]

@@ -23,7 +23,7 @@ def is_numpy(kind: type) -> bool:
 
 
 def to_buffer(array: Any) -> memoryview:
-    """Return the items of `array` in C order, without a copy if it is contiguous."""
+    """Return a numpy array's raw bytes in C order, without a copy if the array is contiguous."""
     import numpy
 
     dtype = array.dtype
@@ -34,7 +34,7 @@ def to_buffer(array: Any) -> memoryview:
 
 
 def from_buffer(dtype: str, shape: list[int], buffer: memoryview | bytes) -> Any:
-    """Return a new, writable array with the items in `buffer`."""
+    """Return a new, writable numpy array with a copy of the raw data in `buffer`."""
     import numpy
 
     if not _DTYPE.fullmatch(dtype) or not all(type(n) is int and n >= 0 for n in shape):

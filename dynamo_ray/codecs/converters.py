@@ -36,7 +36,10 @@ class Converter:
         return value
 
     def convert_part(self, value: Any, storing: bool, step: str, key: Any) -> Any:
-        """Convert a field or item. A MismatchError gets its location, `step.format(key)`, added."""
+        """Convert one field or item of a container, and add its location to any MismatchError.
+
+        `key` is the field's name or the item's index, and `step` formats it, such as "[{}]".
+        """
         try:
             return self.convert(value, storing)
         except MismatchError as error:
@@ -90,7 +93,7 @@ class Choice(Converter):
 
 @dataclass
 class EnumMember(Converter):
-    """Stores an enum member as its value. With `accepts_values`, also accepts the bare value."""
+    """Stores an enum member as its `.value`, which callers may pass instead if `accepts_values`."""
 
     kind: type[Enum]
     accepts_values: bool

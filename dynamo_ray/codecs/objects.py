@@ -30,7 +30,7 @@ _HEADER = struct.Struct("<4sBI")
 
 
 class Tag(IntEnum):
-    """The msgpack extension codes for types that msgpack lacks. They are part of stored data."""
+    """The msgpack extension codes for types that msgpack lacks. Changing one breaks stored data."""
 
     TUPLE = 1
     SET = 2
@@ -64,14 +64,14 @@ _FIELDS: dict[type, tuple[Tag, Callable[[Any], list[Any]]]] = {
 
 
 def encode(value: Any) -> bytes:
-    """Return the bytes of `value`. Raises BadRequestError if it would not round-trip."""
+    """Serialise `value`. Raises BadRequestError if decoding would not give the same value back."""
     buffers: list[memoryview] = []
     document = _pack(_to_document(value, buffers, 0))
     return b"".join([_HEADER.pack(MAGIC, VERSION, len(document)), document, *buffers])
 
 
 def is_leaf_type(kind: type) -> bool:
-    """Return whether the format supports `kind`, and `kind` is not a Python container."""
+    """Return whether `kind` is a non-container type that the "objects" codec can store."""
     return kind in PLAIN or kind in _FIELDS or arrays.is_numpy(kind) or tables.is_table(kind)
 
 
@@ -120,7 +120,10 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
 
 
 class _Tagged(tuple[Any, ...]):
-    """A value encoded as (type tag, *fields). Compared by identity, so dict keys never collide."""
+    """A value that msgpack lacks, as (type tag, *fields).
+
+    Compared by identity, so that two encoded dict keys never collide.
+    """
 
     __hash__ = object.__hash__
     __eq__ = object.__eq__

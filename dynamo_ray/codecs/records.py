@@ -18,7 +18,7 @@ _UNKNOWN = Converter()
 
 
 class Record(Converter):
-    """Converts a TypedDict. Also the base of the converters for other types with named fields."""
+    """Converts a TypedDict for storage, field by field. The base of dataclass/model converters."""
 
     def __init__(self) -> None:
         # Filled in later, because a field can refer to its own record.
@@ -59,7 +59,7 @@ class Instance(Record):
 
 
 class Dataclass(Instance):
-    """Converts a dataclass or a NamedTuple. `parameters` are those of its constructor."""
+    """Converts a dataclass or NamedTuple to and from a dict. `parameters` names its init args."""
 
     def __init__(self, kind: Any, parameters: set[str]) -> None:
         super().__init__(kind)
@@ -84,7 +84,7 @@ class Dataclass(Instance):
 
 
 class Model(Instance):
-    """Converts a pydantic model by field name, without its aliases and serializers."""
+    """Converts a pydantic model to and from a dict of its fields, ignoring aliases/serializers."""
 
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__

@@ -65,7 +65,7 @@ def _read(stream: Any) -> Any:
 
 
 class _Metadata:
-    """The FlatBuffer of one IPC message. A FlatBuffer table is identified by its position."""
+    """Checks an Arrow IPC message's FlatBuffer metadata. `table` arguments are byte offsets."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

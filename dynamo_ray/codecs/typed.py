@@ -29,7 +29,7 @@ _QUALIFIERS = {"Annotated", "Final", "Required", "NotRequired", "ReadOnly"}
 
 @dataclasses.dataclass(frozen=True)
 class TypedCodec:
-    """Encodes the values of one type in the objects format.
+    """Encodes the values of one Python type in the msgpack-based format of the "objects" codec.
 
     `reads_back` is True if a union or a validator could change or refuse a value during decoding.
     `encode` then decodes its own output, to check that the value round-trips.
@@ -83,7 +83,7 @@ def _is_model(kind: type) -> bool:
 
 
 class _Scope(typing.NamedTuple):
-    """The context of a type annotation: its field, bound type variables and pydantic model."""
+    """The context for resolving a type annotation: field name, TypeVar values, pydantic model."""
 
     field: str
     variables: dict[Any, Any]
@@ -96,7 +96,7 @@ class _Scope(typing.NamedTuple):
 
 
 class _Builder:
-    """Builds the converters of one type and of all types in it."""
+    """Builds the converter that checks and stores values of a type annotation, recursively."""
 
     def __init__(self) -> None:
         self.reads_back = False
@@ -250,7 +250,7 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 
 def _parts(value: Any) -> dict[Any, Any] | None:
-    """Return the items or fields of a container, or None for any other value."""
+    """Return a list, tuple, dict, dataclass or model as {index or name: item}; otherwise None."""
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     if dataclasses.is_dataclass(value):

@@ -51,7 +51,7 @@ def advice() -> list[str]:
 
 
 def has_poller() -> bool:
-    """Return whether the C poller exists, which serves requests inside an event loop's select."""
+    """Return whether the C extension can poll sockets and serve requests for an event loop."""
     return hasattr(module(), "Poller")
 
 
@@ -168,7 +168,7 @@ class CompiledNode:
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's ring version, or None for one whose writes a transfer blocks."""
+        """Return the ring version per partition; None where a handover to a node blocks writes."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):

@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return the column types of the rows under `prefix`, and the key prefixes of their datasets.
+    """Return the saved column types of the datasets under a key prefix, and their own prefixes.
 
     A dataset that was written with a longer or shorter prefix may be unrelated, so its types
-    count only if they include the `key` columns.
+    count only if it has the columns in `key`, from which the rows' keys are built.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -102,7 +102,7 @@ def _extension(kind: pa.BaseExtensionType) -> ColumnType:
 
 
 def shown(kind: Any) -> str:
-    """Return a type as text for a message, such as `list(float32)`."""
+    """Format a column type for an error message, such as `list(float32)`."""
     if isinstance(kind, dict):
         return ", ".join(f"{name}: {shown(one)}" for name, one in kind.items())
     if not (isinstance(kind, list) and kind and isinstance(kind[0], str)):
@@ -123,7 +123,7 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    With `is_json`, raises WrongTypeError if a column has two types that JSON cannot tell apart.
+    If rows are stored as JSON, raises WrongTypeError for conflicting types that JSON would confuse.
     """
     both = dict(old)
     for name, kind in new.items():

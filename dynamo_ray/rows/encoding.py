@@ -56,7 +56,7 @@ class Number:
 
 @dataclass(frozen=True, slots=True)
 class JsonText:
-    """A cell of a JSON column, as text and parsed, so that a path like `a.b` can select from it."""
+    """A cell of a JSON column: its text, and its parsed value for looking up nested fields."""
 
     text: str
     value: Any
@@ -65,7 +65,7 @@ class JsonText:
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A placeholder for a value that cannot be read. A row that would store it is refused."""
+    """A placeholder for an invalid input cell. Encoding it fails, with `why` as the reason."""
 
     why: str
 

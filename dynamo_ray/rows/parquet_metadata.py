@@ -53,7 +53,7 @@ class WriterMetadata:
                 self.range_index = name, range(index["start"], index["stop"], index["step"])
 
     def is_julian(self, is_int96: bool) -> bool | None:
-        """Return whether days before 1582 count in the Julian calendar, or None if unknown."""
+        """Return whether the file's dates before 1582 are Julian dates, or None if unknown."""
         if f"{SPARK}{'legacyINT96' if is_int96 else 'legacyDateTime'}" in self._pairs:
             return True
         if version := re.match(r"(\d+)\.(\d+)", self._pairs.get(f"{SPARK}version", "")):
@@ -73,7 +73,7 @@ class WriterMetadata:
         return zone if isinstance(zone, str) else ""
 
     def partition_value(self, column: str, value: str | int | None) -> Any:
-        """Return the value of a partition column in the type that it had in pandas, if known."""
+        """Convert the value in a `column=value` folder name to its pandas type, if known."""
         kind = self.pandas_type(column)
         if value is not None and kind.startswith(("str", "object")):
             return str(value)

@@ -83,7 +83,7 @@ class TableBuilder:
         return self._key_cells(key) | row
 
     def _key_cells(self, key: bytes) -> dict[str, Any]:
-        """Parse the key columns out of `key`, for a row whose stored value lacks them."""
+        """Split a row's storage key into {column: value} for the columns that it was built from."""
         pattern = KEY_FIELD * (len(self.key) - 1) + b"(.*)"
         start = max(len(one) for one in self.prefixes if key.startswith(one))
         if not (found := re.fullmatch(pattern, key[start:], re.DOTALL)):

@@ -13,10 +13,10 @@ from dynamo_ray.errors import WrongTypeError
 
 
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
-    """Return a function that encodes a row or a cell with a codec.
+    """Return a function that encodes a table row or cell with `given`, the user's chosen codec.
 
-    If the codec `given` is a class, a row (a dict) is first converted to an instance of that class.
-    Any `key` columns that the class does not declare are left out.
+    If that codec is a class, a row (a dict) is first converted to an instance of the class.
+    Columns that form the row's key (`key`) are left out unless the class declares them.
     """
     found, converter = codec(given), _converter(given)
     if converter is None:
@@ -37,7 +37,7 @@ def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
 
 
 def row_converter(given: Any) -> Callable[[Any], Any] | None:
-    """Return a function from instances to dicts if the codec `given` is a class, or else None."""
+    """Return an instance-to-dict function if the user's codec `given` is a class, or else None."""
     converter = _converter(given)
     return None if converter is None else partial(converter.convert, storing=True)
 

@@ -87,7 +87,7 @@ def interval_text(months: int, days: int = 0, ms: int = 0) -> str:
 
 
 def period_text(ordinal: int, frequency: str) -> str:
-    """Return a period as pandas prints it, such as `2026-01` or `2026Q1`."""
+    """Format the pandas Period with this ordinal and frequency, as in `2026-01` or `2026Q1`."""
     found = FREQUENCY.fullmatch(frequency)
     unit, anchor = found.groups() if found else ("", "")
     if unit in ("Y", "A", "YE"):
@@ -118,7 +118,7 @@ def rebased_days(days: int) -> int:
 
 
 def rebased_timestamp(ns: int, zone: tzinfo) -> int:
-    """Convert a timestamp from Java's legacy calendar, keeping its local time in `zone`."""
+    """Convert Unix ns from Java's Julian calendar to Gregorian, keeping local time in `zone`."""
     if ns >= ZONES_START_NS:
         return ns
     today = datetime.now(zone)
@@ -133,7 +133,7 @@ def _offset_ns(local: datetime, zone: tzinfo) -> int:
 
 
 def parsed(text: str, kind: type) -> tuple[datetime | time | timedelta, int]:
-    """Parse a time or duration. Return it, and the nanoseconds beyond its last microsecond."""
+    """Parse `text` as a datetime, time or timedelta. Return (value, sub-microsecond rest in ns)."""
     rest_ns = 0
     if beyond := re.search(r"(?<=[.,]\d{6})\d+", text):
         if len(beyond[0]) > 3:

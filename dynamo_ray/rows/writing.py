@@ -26,7 +26,7 @@ NULL_KEY = "drop the row, or set its key"
 
 
 def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
-    """Return the top-level column of each field in `key`, such as `user` for the path `user.id`."""
+    """Return the table column that holds each field path in `key`, such as `user` for `user.id`."""
     heads = (one.partition(".")[0] for one in key)
     return [
         h if one not in names and h in names else one for one, h in zip(key, heads, strict=True)
@@ -111,7 +111,7 @@ def python_cells(name: str, array: pa.Array) -> list[Any]:
 
 
 def _python_values(kind: ColumnType, array: pa.Array) -> list[Any]:
-    """Return an array's values in standard and numpy types. `to_pylist` would use pandas' types."""
+    """Convert an Arrow array to a list of Python and numpy values, never of pandas' types."""
     name = kind[0]
     if name == "dictionary":
         return _python_values(kind[1], array.dictionary_decode())

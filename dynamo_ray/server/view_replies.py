@@ -25,7 +25,7 @@ class ViewReplies:
     def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
         """Return the encoded membership view and config, or () if the client's copy is current.
 
-        `buckets` holds the hashes of `view`, and `request` may hold the hash of the client's copy.
+        `buckets` is a digest of `view`. `request` is empty, or holds the hash of the client's copy.
         """
         digest = blake2b(self._config_digest + buckets, digest_size=DIGEST_BYTES).digest()
         if request and request[0] == digest:

@@ -74,7 +74,7 @@ class Records(Protocol):
 
 
 class Columns(NamedTuple):
-    """A batch of records as parallel sequences. `hints` may be empty if no record has a hint."""
+    """A batch of stored records, as one sequence per field. `hints` may be empty if none exist."""
 
     partitions: Sequence[int]
     keys: Sequence[bytes]

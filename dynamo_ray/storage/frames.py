@@ -44,7 +44,7 @@ class StoreId(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """A log frame with a valid header. `payload` and `partitions` are each None if damaged."""
+    """One log entry with a valid header. Its `payload` or `partitions` list is None if corrupt."""
 
     start: int
     end: int

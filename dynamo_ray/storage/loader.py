@@ -76,7 +76,7 @@ class StateLoader:
     def replay(
         self, replay: Callable[..., ReplayResult], *args: bytes | int | None
     ) -> ReplayResult:
-        """Apply consecutive log frames to the in-memory states, using the C function `replay`.
+        """Call the C function `replay` to apply log frames to the node's in-memory data.
 
         `args` are passed on to that function, and select the frames. Returns how many frames and
         records were replayed, and where the replay stopped.
@@ -122,9 +122,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Call `on_replaced` for each key whose last log record before the snapshot is outdated.
+        """Report to `on_replaced` each logged pre-snapshot state that its key no longer has.
 
-        Call this once, after the whole log has been replayed.
+        The node needs such states to recognise retried puts. Call once, after replaying the log.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -185,7 +185,10 @@ class Log:
         )
 
     def take_back(self, size: int, position: int, is_torn: bool) -> None:
-        """Move the log's end past the C fast path's appends. Cut a partial frame if `is_torn`."""
+        """Record the segment size and last frame number after C code has appended to the log.
+
+        If `is_torn`, the last append failed midway, and its partial frame is truncated.
+        """
         self._on_appended(size - self._size, position - self.position)
         if is_torn:
             self._cut_back()

@@ -65,8 +65,8 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
-    `synced` is the result of `sync_log`. Nothing is recorded if the node exited while still on its
-    previous run's incarnation id, `earlier` (in hex). The caller must hold the directory's lock.
+    `synced` says where the log ended when it was fsynced. Nothing is recorded if the node exited
+    before replacing `earlier`, its previous run's hex id. The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.

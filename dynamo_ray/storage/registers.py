@@ -43,7 +43,7 @@ def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> Non
 
 @contextmanager
 def recovery_advice(disk: Disk) -> Iterator[None]:
-    """Add recovery advice to a DamagedIdentityError from the store of linearizable keys."""
+    """Re-raise a DamagedIdentityError of the Paxos store with repair steps for the operator."""
     try:
         yield
     except DamagedIdentityError as error:

@@ -195,7 +195,7 @@ class Store:
         return renewed.incarnation
 
     def _open_log(self) -> None:
-        """Start a new log segment, so that the log no longer ends with a clean-shutdown marker."""
+        """Start a new log segment, so that a later crash is not mistaken for a clean shutdown."""
         # Durability `memory` acknowledges writes before it appends them. If they were lost in a
         # crash, a log that still ended with the old marker would look complete.
         try:
@@ -250,7 +250,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Hand the log to the C code for appending. Return None if only Python may append now."""
+        """Return the state that C code needs to append to the log, or None if it may not now."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 
@@ -333,14 +333,14 @@ class Store:
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The replicas transferred to this node: {partition: (replica number, generation)}."""
+        """Partitions transferred to this node: {partition: (replica index, ownership version)}."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
         """Durably record that this node has received partition replicas, and will keep them.
 
-        `promises` is {partition: (replica number, generation)}. The previous owners have sent all
-        their data, so these partitions also count as complete (rule synced-transfer).
+        `promises` is {partition: (replica index, ownership version)}. The previous owners have sent
+        all their data, so these partitions also count as complete (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -34,7 +34,7 @@ class FrameInterceptor(Protocol):
     in_order: bool
 
     def begin(self, size: int) -> bool:
-        """Prepare to handle `size` bytes from a socket read. Return False to decline them all."""
+        """Prepare the fast path for `size` received bytes. Return False to leave them to Python."""
 
     def take_frames(self, chunk: bytes) -> int:
         """Handle frames from the start of `chunk`, and return the number of bytes consumed."""
@@ -43,7 +43,7 @@ class FrameInterceptor(Protocol):
         """Handle one encoded message and return True, or return False to decline it."""
 
     def end(self, connection: Connection) -> None:
-        """Send the replies to the messages that this hook handled in the current socket read."""
+        """Finish one socket read: send the replies to the messages that the fast path handled."""
 
 
 class Connection(LendableConnection):
@@ -116,7 +116,7 @@ class Connection(LendableConnection):
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is queued, and no reply is due except those to long polls."""
+        """Whether nothing waits to be sent, and only long polls are still waiting for a reply."""
         if self._pings or self._out or self._paused:
             return False
         return not self._waiting or self._waiting.keys() <= self._long_polls
@@ -177,9 +177,9 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return what a caller of `send_now` needs: (last call id, peer's monotonic time in ms).
+        """Return (last call id, peer's monotonic time in ms), for encoding an immediate request.
 
-        Returns None if the connection is closed, or if the call would have to wait in the queue.
+        Returns None if the connection is closed, or if the request would have to be queued.
         """
         if self._give_back is not None:
             self.reclaim()

@@ -53,7 +53,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Try to let application threads run the C fast path while the loop waits for I/O.
+        """Try to let application threads send requests over `connections` while the loop waits.
 
         Returns whether they may. Only the hook that was passed to `call_on_wait` may call this.
         """
@@ -121,9 +121,9 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Wait for I/O while `on_wait` lends the embedded coordinator to application threads.
+        """Call the hook `on_wait`. If it lets application threads use the sockets, wait for I/O.
 
-        Returns the timeout for the next poll: 0 after a wait, or `timeout` if nothing was lent.
+        Returns the timeout for the next poll: 0 after such a wait, and otherwise `timeout`.
         """
         try:
             take_back = on_wait()

@@ -63,7 +63,7 @@ class LendableConnection(QueuedConnection):
         )
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """Resume after the C fast path used the socket: update counters, and send `unsent`."""
+        """Resume after the C fast path used the socket, and send the bytes it left `unsent`."""
         self._calls.last = self._calls.sent = last_call
         if chunks:
             self.chunks += chunks
@@ -74,7 +74,7 @@ class LendableConnection(QueuedConnection):
                 self._pause_reading()
 
     def suspend(self, give_back: GiveBack) -> None:
-        """Stop reading, so application threads can use the socket. `give_back()` ends their use."""
+        """Stop reading while application threads use the socket. `give_back()` takes it back."""
         self._give_back = give_back
         self._transport.pause_reading()
 

@@ -98,7 +98,7 @@ class Peer(Channel):
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
     def delegate_pings(self, incoming: Connection) -> None:
-        """Treat the remote member's pings on `incoming` as heartbeats, and send fewer pings."""
+        """Ping the remote member less often, and count its pings on `incoming` as heartbeats."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -193,7 +193,7 @@ class Peer(Channel):
             self._up(connection)
 
     def _check(self, connection: Connection) -> None:
-        """Close the connection and raise UnreachableError if the wrong member answered."""
+        """Close `connection` and raise UnreachableError if its server has an unexpected id."""
         welcome = connection.welcome
         if self._server_id is None or welcome is None:
             return

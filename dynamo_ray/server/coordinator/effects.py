@@ -73,7 +73,7 @@ class EffectRunner:
     def await_call(
         self, connection: Connection, call: int, local_id: int, timeout_s: float
     ) -> None:
-        """Wait for a node's reply to a request that the fast path has handed to the slow path.
+        """Wait in Python for a node's reply to a request that the C fast path has sent.
 
         `call` is the request's id on `connection`, and `local_id` is its id in the coordinator's
         state machine, which receives the reply.

@@ -80,7 +80,7 @@ class LocalConnection:
         return self._inline if self._fast_path.admit_callers(loop, self._inline) else None
 
     def reclaim(self) -> None:
-        """Do nothing, since no other thread uses this connection while the event loop is active."""
+        """Do nothing. Unlike a TCP connection, this has no socket to take back from a thread."""
 
     # ---- called by the inline server and the client's fast path
 

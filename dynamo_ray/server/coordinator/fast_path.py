@@ -124,9 +124,9 @@ class CoordinatorFastPath:
         client: Hashable,
         now: float,
     ) -> bool:
-        """Try to start a client's request on the fast path, and return whether it was started.
+        """Try to start a client's request in the C fast path, and return whether it was started.
 
-        If so, `answer` is called with the reply. Otherwise the caller must use the slow path.
+        If so, `answer` is called with the reply. Otherwise the caller must serve it in Python.
         """
         compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
         if isinstance(message, ClientExact):
@@ -173,7 +173,7 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Update the C fast path's routes, and return the longest allowed request timeout in s.
+        """Prepare the C fast path to serve clients, and return the maximum request timeout in s.
 
         Returns None if the fast path must not serve requests now.
         """
@@ -183,7 +183,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Let application threads run the C fast path while `loop` waits, or return False."""
+        """Try to let application threads run requests in C while `loop` waits. True on success."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -193,7 +193,10 @@ class CoordinatorFastPath:
         return any(connections) and loop.admit_callers(local, connections, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
-        """Count the requests that the C fast path served, and resume unfinished ones in Python."""
+        """Count the requests that the C fast path served, and resume unfinished ones in Python.
+
+        `by_kind` holds three tuples of counters: for gets, puts and linearizable requests.
+        """
         gets, puts, exact = map(InlineTotals._make, by_kind)
         self._server.coordinator.on_inline_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
@@ -205,7 +208,7 @@ class CoordinatorFastPath:
     def _admit_waiting(self, before: float) -> bool:
         """Move one request from the C fast path's queue to Python. Return False if none qualifies.
 
-        A request qualifies if the C code cannot serve it, or if it arrived before `before`.
+        A request qualifies if C cannot serve it, or if it arrived before the time `before`.
         """
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
@@ -223,7 +226,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Start queued client requests in Python, one by one, while the C fast path is idle."""
+        """Start the requests queued in the C fast path in Python, while C has none in flight."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -398,7 +401,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a client request reads: 0 for a put, otherwise `weight` / KEY_COST."""
+    """Return how many keys a request reads (0 for a put), given its estimated cost `weight`."""
     return 0 if kind == ClientPut.KIND else weight // KEY_COST
 
 
@@ -448,7 +451,10 @@ class ClientFrames:
         began_ms: int,
         is_answered: bool,
     ) -> FastPathRequest:
-        """Return a Python record of a request begun in C. Count it as in flight unless answered."""
+        """Build the object with which Python tracks a client request that the C code started.
+
+        Unless the client already has its reply, the request is also counted as in flight.
+        """
         server, connection = self._server, self._connection
         to = server.to(connection, call)
         weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))

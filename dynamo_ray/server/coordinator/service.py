@@ -36,7 +36,7 @@ class Service:
         return {}
 
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
-        """Poll Ray for the service's settings. The coordinator's actor runs this in a thread."""
+        """Poll Ray for this add-on's settings. Runs in a thread of the coordinator's Ray actor."""
 
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
         """Enable or disable features, depending on what the storage nodes' releases support."""

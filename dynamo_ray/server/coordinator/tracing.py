@@ -1,7 +1,7 @@
 """Serves traced requests, whose replies include a list of the steps that the coordinator took.
 
-Traced requests always take the slow path. The reply is delayed until the trace is complete, but for
-at most HOLD_S and never past the client's deadline.
+Traced requests always run in Python, not in C. The reply is delayed until the trace is complete,
+but for at most HOLD_S seconds and never past the client's deadline.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class NodeFastPath:
         inline.bind(self._compiled.path, self, -1)
 
     def lend(self) -> Serving:
-        """Start a batch in the C fast path. Return what it may serve: all, only writes, or none."""
+        """Prepare the C code to serve requests. Return which it may serve: all, writes or none."""
         # The inline server reads the clocks itself.
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
@@ -107,14 +107,17 @@ class NodeFastPath:
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
     ) -> None:
-        """Update the log's end and the node's counters after the C fast path appended `changes`."""
+        """Update the node after the C fast path appended `changes` (`logged` bytes) to the log."""
         self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
             self._log.storage.appended = self._node.on_inline_logged(changes)
             self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
-        """End a C fast-path batch. Finish in Python any requests of the connection `deferred`."""
+        """Resume in Python after the C fast path has served a batch of requests.
+
+        `deferred` is the connection, if any, whose requests still need logging or replies.
+        """
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)
         if deferred is None:

@@ -31,7 +31,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             log.node.replica.delta_threshold = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
-        """Enable the new features once all nodes run a release that supports them."""
+        """Enable features that old releases lack, once every node's release supports them."""
         if not self._is_gated:
             self._enable_compactions()
             return

@@ -78,7 +78,7 @@ class LogDriver(Writer[Persist]):
             self._syncing = None
 
     async def drain(self) -> None:
-        """Tell the state machine to stop, and wait for its last appends and fsyncs."""
+        """Stop the node's state machine, and wait until its last log appends and fsyncs finish."""
         self.perform(self.node.on_stop())
         await self.written()
         while self._syncing is not None:

@@ -36,8 +36,8 @@ DAEMONIZE = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 class LogSyncWatchdog:
     """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `lock` is the name of the lock file in `data_dir`. `earlier` is the id of the node's previous
-    incarnation, in hex.
+    `lock` is the name of the lock file in `data_dir`. `earlier` is the hex id of the node's
+    previous run, whose log may be torn and is therefore never recorded as complete.
     """
 
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:

@@ -44,7 +44,7 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Tell the rebuild state machine whether this node merged a page fetched from a replica.
+        """Receive this node's own reply to a request to merge keys fetched from another replica.
 
         This imitates `Connection.reply`: `call` is the partition, and `kind` the reply's type.
         """

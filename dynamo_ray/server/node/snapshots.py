@@ -51,7 +51,7 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotTask:
-    """Writes a snapshot of the data `held` in the background, while `writer` appends to `log`.
+    """Writes a snapshot of a node's in-memory data (`held`) while appends to its log continue.
 
     `truncate` deletes the log segments that the snapshot covers. While `is_tight()` reports that
     disk space is low, the snapshot is written without pauses.
@@ -175,9 +175,9 @@ class SnapshotTask:
 
 
 def copy_slice(source: SnapshotSource, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
-    """Copy the states and hints of `keys` from `source`, stopping at SLICE_BYTES of data.
+    """Copy the stored data of `keys` from memory for a snapshot, up to about SLICE_BYTES.
 
-    Returns (the copied data, the number of keys that were processed).
+    Returns (the copied records, the number of keys that were processed).
     """
     of, consumed = source.maps[partition], len(keys)
     states = list(map(of.get, keys))
