@@ -47,7 +47,7 @@ class ConcurrencyLimit:
 
     @property
     def light_room(self) -> int:
-        """The work, in bytes, that may start before half of the concurrency limit is in use."""
+        """The bytes of requests that may still start before half the concurrency limit is used."""
         return (self.size - 1) // 2 - self.in_progress
 
     @property
@@ -65,7 +65,7 @@ class ConcurrencyLimit:
     def on_answer(self, weight: int, is_read: bool, took_s: float) -> None:
         """Count a request as finished, and adapt the concurrency limit to its latency `took_s`.
 
-        `weight` is the request's estimated work.
+        `weight` is the request's size in bytes, as counted against the limit.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if not 0 < took_s < math.inf:
@@ -83,7 +83,7 @@ class ConcurrencyLimit:
             self.size = max(TARGET_QUEUED, self.size - step)
 
     def on_latencies(self, is_read: bool, count: int, quickest_s: float, mean_s: float) -> None:
-        """Update the latency estimates with `count` answers, without adapting the limit."""
+        """Update the latency estimates from `count` finished requests, but not the limit."""
         if 0 < quickest_s < self._min_rtt_s.get(is_read, math.inf):
             self._min_rtt_s[is_read] = quickest_s
         self.took_s += (mean_s - self.took_s) * (1 - (1 - 1 / EWMA_SAMPLES) ** count)

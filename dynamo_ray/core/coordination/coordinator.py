@@ -70,7 +70,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a fast-path request's estimated work in bytes, including the values to read."""
+        """Return a request's size (`weight` bytes) plus the expected size of `reads` values."""
         return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
@@ -121,7 +121,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self._effects()
 
     def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
-        """Remove a request from the load counters as it falls back from C code to Python."""
+        """Stop counting a request that C code hands over to Python, which counts it again."""
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
         elif isinstance(request.message, ClientGet):

@@ -50,7 +50,7 @@ class RowGroup(KeyGroup):
 
 @dataclass(slots=True, eq=False, repr=False)
 class OwnerRequest:
-    """A coordinator's attempt to have one owner propose operations on linearizable keys."""
+    """A coordinator's request that one replica run Paxos for operations on linearizable keys."""
 
     group: RowGroup
     rows: Sequence[int]
@@ -295,9 +295,9 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
 
 
 def _failure_of_all(message: NodeReply, count: int, kinds: Sequence[int]) -> list[Failure]:
-    """Return one failure per operation sent, for an owner's refusal or malformed reply.
+    """Convert a node's refusal or malformed reply into a Failure for each of `count` operations.
 
-    `count` operations were sent. `kinds` has the types of the operations in the client's request.
+    `kinds` has the operation types in the client's request, for the error if the node is too old.
     """
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):

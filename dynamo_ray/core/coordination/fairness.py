@@ -84,7 +84,7 @@ class FairQueue:
         return size <= LIGHT_BYTES
 
     def small_room(self, client: Hashable) -> int:
-        """Return how many more keys of `client`'s small requests may bypass the fair queue."""
+        """Return how many more keys `client` may send in small requests, which skip the queue."""
         return SMALL_KEYS - self._in_progress.get(client, 0)
 
     def add(self, request: QueuedRequest) -> None:
@@ -135,10 +135,7 @@ class FairQueue:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a request's estimated work in bytes, including the values that it will read.
-
-        `weight` is the work without those values, and `reads` is the number of keys to read.
-        """
+        """Return a request's size (`weight` bytes) plus the expected size of `reads` values."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:

@@ -12,7 +12,7 @@ from dynamo_ray.core.values import value
 
 @value
 class FastPathRequest:
-    """A client request that the fast path has started. `message` is None until it is decoded."""
+    """A client's put or get that C code has started. `message` is None until Python decodes it."""
 
     to: Callable[[ClientReply], object]
     message: ClientRequest | None

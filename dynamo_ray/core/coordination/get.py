@@ -176,7 +176,7 @@ class Get:
         return [Done(GetOutcome(states, degraded, failures))]
 
     def _failure(self, in_time: bool) -> tuple[Code, int, int, str]:
-        """Return (code, required, received, message) for a get that missed its read quorum."""
+        """Return (error code, R, replies counted, error text) for a get without a read quorum."""
         counted = len(self._counted)
         if counted + self._busy >= self._r:
             # The quorum would have been met if no owner had been overloaded.

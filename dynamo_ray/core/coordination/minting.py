@@ -43,7 +43,7 @@ class MintAttempts:
         return was
 
     def requeue(self, node: bytes) -> None:
-        """Make `node` the next to be tried for the put, because its request was never sent."""
+        """Make `node` the next to be asked to assign a put's version, as no request reached it."""
         if self.on_end(node):
             self._upcoming.insert(0, node)
 

@@ -86,9 +86,9 @@ class Operation(KeyGroup):
     def retry_parts(
         self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]
     ) -> list[Part] | None:
-        """Return the messages that resend a refused call to the keys' current owners in `ring`.
+        """Readdress a request that a node refused (`call`) to the keys' owners in the new `ring`.
 
-        Returns None if the call cannot be retried, for example because a new owner is suspected.
+        Return one message per node, or None if a retry is impossible, e.g. as a node seems down.
         """
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
@@ -138,7 +138,7 @@ def calls_of(
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
-    """Return the messages' recipients, plus the owners named in their handoff hints."""
+    """Return the nodes that the messages `sent` are for, directly or by hinted handoff."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -114,7 +114,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
     ) -> list[CoordinatorEffect]:
         """Start, queue or refuse a client's request, and return the effects.
 
-        `to` is the reply address, and `expires` the deadline. `steps`, if given, records a trace.
+        `to` is the reply address, `expires` the deadline, and `steps` an optional trace recorder.
         """
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
@@ -263,7 +263,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     @abstractmethod
     def _resume(self, group: G, sent: S) -> None:
-        """Resend a call that a node refused for a ring mismatch, after exchanging rings."""
+        """Resend the request `sent`, refused for a ring mismatch, after gossip with its node."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:
@@ -290,7 +290,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Start a queued request's next group of keys, and return the group's estimated work."""
+        """Start a queued request's next batch of keys. Return the bytes charged to the client."""
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))

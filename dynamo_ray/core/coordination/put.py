@@ -104,10 +104,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel the initial write to `node`, as a ring change gave the keys different owners.
+        """Cancel a batch of puts to `node`, as its keys no longer all have the same owners.
 
-        Returns True if no other node is applying these puts, so that they can be regrouped by
-        owner.
+        Return True if no other node is applying the batch, so that it can be split by owners.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -211,7 +210,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the healthy nodes for this put: owners, plus fallbacks up to W unless strict."""
+        """Count a put's healthy owners, plus, for a sloppy quorum, fallbacks needed to reach W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
@@ -299,7 +298,10 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Reuse each fallback replica whose owner acked after all, for an owner without a copy."""
+        """Resend a put to fallback replicas that are free again, hinted for owners that lack it.
+
+        A fallback replica is free again if the owner that it substituted for has acked after all.
+        """
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []
         idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)

@@ -11,9 +11,9 @@ from dynamo_ray.core.messages.read_replies import AgreedValue, agreed_value, mos
 
 
 class QuorumRead:
-    """Collects the replies to a FetchExact until a majority agrees on each key, or cannot agree.
+    """A read of linearizable keys that collects replies until a majority agrees, or cannot.
 
-    Any failure ends the attempt too. The keys that are not in `agreed` then need a proposer.
+    A failed request also ends the read. Keys that are not in `agreed` then need a Paxos round.
     """
 
     __slots__ = ("_max_replies", "_quorum", "agreed", "is_over", "replies", "rows")

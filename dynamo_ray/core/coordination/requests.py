@@ -96,10 +96,10 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Retry the puts of `group` that the first node refused, preferably at another node.
+        """Retry those puts of the batch `group` that a node refused, preferably at another node.
 
-        `outcome` has that node's result for each put, and `slow` holds nodes to try last. Returns
-        the new groups. Nothing is retried if the node refused none of the puts or all of them.
+        `outcome` has that node's result for each put, and `slow` holds nodes to try last. Return
+        the batches to retry, which are none if the node refused no put or every put.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

@@ -63,9 +63,9 @@ class Speculation:
         return min(DEFAULT_P99_S, 2 * round_trip_s)
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
-        """Return two time-outs in seconds for a put's initial write to `node`.
+        """Return two time-outs in seconds for asking `node` to assign a put's version.
 
-        The node must start the write within the first. After the second, another node is tried.
+        `node` must start within the first time-out. After the second, another node is asked too.
         """
         # A slow ping leaves the node's clock reading early by as much, and with it the deadline.
         usual_s = max(self.p99_s(node), min(DEFAULT_P99_S, self._round_trips_s.get(node, 0.0)))
@@ -73,7 +73,7 @@ class Speculation:
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record the number (`mints`) and latencies of the fast path's writes to `node`."""
+        """Record the count (`mints`) and latencies of puts that C code sent `node`, for hedging."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         self._sample(node, took_s)
 
@@ -83,7 +83,7 @@ class Speculation:
                 self._latencies[node].add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
-        """Start a write's hedging timer. Return the seconds within which `node` must start it."""
+        """Start the timer for hedging a put sent to `node`. Return its start time-out (seconds)."""
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO)
@@ -114,7 +114,7 @@ class Speculation:
             self.slow -= {node}
 
     def forget_slow(self, nodes: frozenset[bytes]) -> None:
-        """Clear the slow flag of suspected or removed nodes, as no later ack would clear it."""
+        """Stop marking `nodes` as slow: they seem down or were removed, so no ack would do it."""
         self.slow -= nodes
 
     def on_tick(self, now: float) -> None:
@@ -128,7 +128,7 @@ class Speculation:
         self._tokens -= 1.0
 
     def late(self, now: float, silence_s: SilenceOf) -> list[int]:
-        """Return the call numbers of overdue writes, and record their nodes as slow.
+        """Return the ids of write requests that are late enough to hedge. Mark their nodes slow.
 
         `silence_s(node)` gives the seconds since that node's last message.
         """

@@ -127,7 +127,7 @@ class Observation(NamedTuple):
 
 
 class ProbeCall(NamedTuple):
-    """The send and reply times of one request. `is_stale` is True if a read missed the write."""
+    """The timing of one request of a staleness test. `is_stale`: a read missed the test write."""
 
     node: str
     sent: float

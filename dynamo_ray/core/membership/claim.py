@@ -165,7 +165,7 @@ class _Flow:
         return self._excess[member], member
 
     def _edges_of(self, source: int) -> dict[int, int]:
-        """Return {node that may take a replica from `source`: index of that replica's group}."""
+        """Return {node that may take a replica from node `source`: its replica's `arcs` index}."""
         edges: dict[int, int] = {}
         for arc in self._arcs_of[source]:
             for target in self._arcs[arc][1]:
@@ -174,7 +174,7 @@ class _Flow:
         return edges
 
     def _search(self, start: int, goal: int, parents: list[int | None]) -> list[int]:
-        """Search breadth first for `goal`, fill in `parents`, and return the nodes reached."""
+        """Return the nodes that a BFS from `start` to `goal` visits; put its tree in `parents`."""
         parents[start], queue, edges = start, [start], self._edges
         for source in queue:
             if source == goal:

@@ -61,19 +61,22 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a view update that removes `node` and bars automatic new nodes on its machine."""
+    """Return a membership update that removes `node` and stops autoscaling onto its machine."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
 
 
 def is_left_empty(machine: str, view: View) -> bool:
-    """Return whether an operator has removed a node from a machine."""
+    """Return whether autoscaling must add no node on `machine`, as an operator removed one."""
     return _id_of(machine) in view.removals
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
-    """Derive a temporary node's id from its name, so that any leader can tell it is temporary."""
+    """Return the id for a node that holds a lost node's data until another machine can take it.
+
+    The id is derived from `name`, so that any coordinator can recognise the node as temporary.
+    """
     return _id_of(seen.placement.config.cluster_id.hex(), machine, name)
 
 
@@ -84,9 +87,8 @@ def _id_of(*names: str) -> NodeId:
 class Follower:
     """Decides, in one coordinator, which nodes to add, drain or replace as machines change.
 
-    `now` is always that coordinator's monotonic time in seconds.
-
-    A journal that a method returns counts only once it is written and passed to `on_journal`.
+    `now` is that coordinator's monotonic time in seconds. Decisions are returned as a Journal, and
+    take effect only once the caller has saved that journal and passed it to `on_journal`.
     """
 
     def __init__(self, me: str, leader_timeout_s: float = LEADER_TIMEOUT_S) -> None:
@@ -107,14 +109,14 @@ class Follower:
             self.journal, self.changed_at = journal, now
 
     def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
-        """Return whether to take over automatic scaling, as its leader has left or is inactive."""
+        """Return whether this coordinator may lead autoscaling, as the leader left or is silent."""
         return (
             self.journal.leader not in coordinators
             or now - self.changed_at > self._leader_timeout_s
         )
 
     def renewed(self) -> Journal:
-        """Return the next version of the journal of node changes, with this member as leader."""
+        """Return the next version of the autoscaling journal, with this coordinator as leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
@@ -130,9 +132,10 @@ class Follower:
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
     ) -> tuple[Journal | None, list[FollowerEffect]]:
-        """Decide on node changes. Return (the journal to save or None, the effects to run then).
+        """Decide which nodes to add, drain or replace, given the observed cluster state `seen`.
 
-        `problems` says which effects of the previous round failed.
+        `problems` has the previous round's error messages. Return (the journal of decisions to
+        save, or None; the effects to run once the journal is saved).
         """
         starting = self.journal.starting
         gone = filter(seen.is_gone, [*seen.members.values(), *starting])
@@ -174,7 +177,7 @@ def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
 
 
 def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
-    """Yield each machine once for every storage node that must still be started on it."""
+    """Yield the machines that have fewer storage nodes than configured, once per missing node."""
     each = seen.placement.config.nodes_per_machine or "1"
     nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
     for machine in interleave_zones(seen.machines.values()):
@@ -318,7 +321,7 @@ class _Round:
         return [one for one in self._seen.members.values() if one.node in self.journal.emptying]
 
     def _is_kept(self, node: Member) -> bool:
-        """Return whether to stop draining `node`, as its machine stays and it should hold data."""
+        """Return whether to cancel draining `node`: its machine is staying and may hold data."""
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
         return has_weight and self._seen.stays(node.machine) and not self._is_ending(node)
 
@@ -387,7 +390,7 @@ class _Round:
         return ""
 
     def _end(self, lost: Member) -> str:
-        """Decide to replace or remove a lost node. Return the reason if that must wait, or ""."""
+        """Decide to replace or remove the dead node `lost`. Return "", or the reason to wait."""
         if not self._seen.slots[lost.node]:
             replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
@@ -448,10 +451,11 @@ class _Round:
         self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
-        """Return why the replacement of `old` must wait, or "". If `old` is back, drain it first.
+        """Return why node `old` cannot be replaced yet, as decided in `ending`, or "" if it can.
 
-        A replacement cannot be cancelled, as a formerly leading coordinator may still publish it.
-        Draining into the new node leads to the same ring, and loses nothing that only `old` has.
+        If `old` is up again, first drain it into its replacement, so that no data that only `old`
+        has is lost. The resulting ring is the same. The decision cannot be cancelled instead,
+        because a coordinator that was the leader earlier may still publish it.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

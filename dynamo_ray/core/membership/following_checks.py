@@ -107,7 +107,8 @@ class Observation:
     def other_owners(self, node: Member) -> list[Member]:
         """Return the nodes that share a partition with `node`.
 
-        If there are none, return all other owners, as any may just have sent `node` a partition.
+        If there are none, return every other node that owns a partition, because any of those may
+        just have transferred a partition to `node`.
         """
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}

@@ -15,10 +15,10 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Return {replica: target node} for those `slots` whose partition has W live copies.
+    """Choose new nodes for the partition replicas `slots`. Return {replica number: new node}.
 
-    Each target is up, on a machine that has no other copy of the partition and gets none from the
-    pending node replacement `ending`.
+    Partitions with fewer than W live copies are skipped. Each new node is up, on a machine that has
+    no other copy of the partition and gets none from the pending node replacement `ending`.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

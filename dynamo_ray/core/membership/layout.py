@@ -33,7 +33,10 @@ def with_owner(row: Row, copy: int, node: int) -> Row:
 
 
 class Layout:
-    """Each partition's owners, for rebalancing. In per-node lists, the last entry is "no node"."""
+    """A mutable assignment of partition replicas to numbered nodes, used to plan a rebalance.
+
+    Lists of per-node loads have one extra, last entry for the replicas that have no owner.
+    """
 
     def __init__(
         self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
@@ -64,9 +67,9 @@ class Layout:
             self._count(row, count)
 
     def takers(self, partners: Row) -> int:
-        """Return the nodes that may own a partition together with `partners`.
+        """Return a bitmask of the nodes that may join the nodes `partners` as a partition's owner.
 
-        These are the nodes in other zones, failing that on other machines, failing that all others.
+        These are the nodes outside the partners' zones, else off their machines, else all others.
         """
         found = self._takers.get(partners, 0)
         if not found:

@@ -56,7 +56,7 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Encode the cluster config's revision as a bit field of a membership record's `revision`."""
+    """Shift a settings revision into the bits that `MemberRecord.revision` reserves for it."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 
@@ -66,7 +66,7 @@ def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
 
 
 def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
-    """Return whether all `nodes` publish one config revision, and it is not `config_revision`."""
+    """Return whether all `nodes` run the same settings revision, other than `config_revision`."""
     published = published_configs(nodes)
     return len(published) == 1 and config_bits(config_revision) not in published
 

@@ -40,7 +40,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """The result of inspecting the data directory from one Ray node."""
+    """A Ray node's view of its data directory: the machine name stored there, or an error."""
 
     name: str = ""
     identity: str = ""  # equal for Ray nodes that see the same directory on the same host
@@ -91,10 +91,10 @@ def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Mach
 
 
 def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
-    """Return the Ray nodes whose disks have no name yet and should hold data.
+    """Return the Ray nodes that should store data, but have no machine name on their disks yet.
 
-    Ray's head holds data only if the other machines are too few for `copies` copies, because no
-    member can be restarted while it is down.
+    Ray's head node stores data only if the other machines are too few for `copies` replicas,
+    because no storage node or coordinator can be restarted while the head node is down.
     """
     usable = [one for one in ray_nodes if not one.disk.problem]
     workers = [one for one in usable if not one.is_head]
@@ -130,7 +130,7 @@ def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list
 
 
 def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
-    """Return a warning if `machines`, which has each node's machine, are all the same, or ""."""
+    """Return a warning if all replicas share a machine, else "". `machines` has one per node."""
     if copies < 2 or len({*machines}) > 1:
         return ""
     return f"all {copies} copies share one machine; for several, create a cluster with --spread"

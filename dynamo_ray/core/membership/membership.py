@@ -75,8 +75,8 @@ class Slot(NamedTuple):
 class TransferRequest(NamedTuple):
     """An operator's request to move a slot (one replica of a partition) to the node `target`.
 
-    `generation` is the slot's generation when the request was made, and the request lapses once
-    that changes. `stamp` is a timestamp: if two requests for a slot compete, the later one wins.
+    `generation` is the version of the slot's ownership when the request was made. The request
+    lapses once that changes. Of two requests for a slot, the later timestamp (`stamp`) wins.
     """
 
     generation: int

@@ -105,7 +105,7 @@ def plan_rebalance(ring: Ring) -> Plan:
 
 
 def rebalance_moves(placement: Placement) -> dict[int, NodeId]:
-    """Return the moves that would balance the ring, as {number of a replica: its new node}.
+    """Return the moves that would balance the ring, as {index in `Ring.slots`: new owner}.
 
     The result is empty while other moves are in progress, because those will change the ring.
     """

@@ -110,7 +110,7 @@ def find_leave_record(name: str, view: View) -> MemberRecord | None:
 def refutation(
     record: MemberRecord, claim: MemberRecord, wall_ms: int, random_bytes: bytes
 ) -> MemberRecord:
-    """Return a newer copy of `record`, to refute a claim that this coordinator has left.
+    """Return a coordinator's membership `record`, renewed to refute a `claim` that it has left.
 
     The copy gets an incarnation id, made from `wall_ms` and `random_bytes`, that is greater than
     the one in `claim`. It therefore wins when views are merged.

@@ -81,7 +81,10 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Swap a planned replica move for another, if that spreads the role of first owner better."""
+    """Even out how often each node is first in a preference list, by changing one planned move.
+
+    If that helps, replica `copy` of `partition` stays, and its owner gives away another instead.
+    """
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
     gap = firsts[source] - firsts[taker] if copy else firsts[taker] - firsts[source]
@@ -102,10 +105,10 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 
 
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
-    """Return the cost of moving a replica from `source` to `taker`, given its co-owners.
+    """Return the cost of moving a partition replica from the node `source` to the node `taker`.
 
-    The cost is how many more partitions the co-owners (`partners`) share with `source` than with
-    `taker`. A low cost keeps distinct owner lists few, which helps batching.
+    The cost is how many more partitions the other owners (`partners`) share with `source` than with
+    `taker`. Cheap moves keep the distinct preference lists few, so requests batch better.
     """
     old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
@@ -120,7 +123,7 @@ def _keep_positions(before: Row, after: Row) -> Row:
 class _Relief:
     """Moves replicas directly from nodes that own too many to nodes that own too few.
 
-    A giving node is at least `surplus` above its fair share, and a taker at least `deficit` below.
+    A node gives if it is at least `surplus` above its fair share, and takes if `deficit` below.
     """
 
     def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
@@ -161,7 +164,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield replicas that `taker` may take, from partitions of its most frequent co-owners."""
+        """Yield replicas that node `taker` may take, of partitions that its usual peers co-own."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -197,10 +200,10 @@ class _Relief:
 
 
 def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> bool:
-    """Pass a slot (replica) along a chain of nodes, from one above its share to one below it.
+    """Move replicas along a chain (A to B, B to C) from an overloaded to an underloaded node.
 
-    Return False if there is no such chain. Passing on a slot that moves anyway adds no move, so the
-    breadth-first search tries those slots first.
+    Return False if there is no such chain. Replicas that are already planned to move are tried
+    first, as redirecting them adds no transfer. Others are tried only if `may_add_moves`.
     """
     chains: dict[int, list[Move]] = {n: [] for n in layout.nodes if layout.excess[n] >= surplus}
     goals = sum(1 << node for node in layout.nodes if layout.excess[node] <= -deficit)
@@ -228,7 +231,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Pick a replica from `slots` to extend a chain of moves. Return (partition, position)."""
+    """Return a (partition, owner position) from `slots` in no partition that `chain` moves."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

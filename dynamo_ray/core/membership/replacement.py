@@ -42,8 +42,8 @@ def machine_for_replacement(
 ) -> Machine:
     """Return the best of `machines` for the node that replaces `old`.
 
-    Most important is that the ring can still be spread over zones and machines. Next come the old
-    node's machine and zone, a place from which no replica has to move on, and a low load.
+    In order of priority, prefer a machine that lets replicas span the most zones and machines, is
+    `old`'s machine, is in `old`'s zone, forces no further replica moves, and has few nodes.
     """
     others = [member for member in ring.members if member.node != old.node]
     load = Counter(member.machine for member in others)

@@ -179,7 +179,7 @@ class Ring:
 
     @cached_property
     def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The ring's lists of owners, without duplicates, indexed by `route_key(partition)`."""
+        """The distinct tuples of N owners. `route_key(partition)` indexes a partition's tuple."""
         return tuple(dict.fromkeys(self._owners))
 
     def slots_of(self, node: NodeId) -> list[int]:

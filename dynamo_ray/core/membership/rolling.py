@@ -66,7 +66,10 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Format `version`, adding its feature `level` if the release `beside` differs only in that."""
+    """Format a release's `version` for display next to `beside`, another (version, level).
+
+    The feature `level` is appended if the two releases differ in nothing else.
+    """
     is_ambiguous = version == beside[0] and level != beside[1]
     return f"{version} (level {level})" if is_ambiguous else version
 

@@ -103,8 +103,8 @@ class Placement:
     def unclaimed(self, node: NodeId) -> frozenset[int]:
         """Return the partitions that `node` owns only provisionally, in place of an unknown node.
 
-        The view may assign a replica to a new node whose membership record is delayed. Until
-        it arrives, the ring gives that replica to a known node.
+        Gossip may name a replica's new owner before it delivers that owner's membership record.
+        Until the record arrives, the ring assigns the replica to a known node.
         """
         return frozenset(
             slot // self.ring.copies

@@ -294,7 +294,7 @@ class Node:
 
     @property
     def may_log_at_once(self) -> bool:
-        """Whether the fast path may append its changes to the log itself, and then reply."""
+        """Whether the C request handler may log writes and reply at once, without queueing them."""
         if self._waiting or self._answers_after_fsync:
             return False
         return self._appended >= self.replica.queue.last
@@ -303,7 +303,7 @@ class Node:
         self._is_quiet = False
 
     def on_inline_logged(self, changes: FastChanges) -> int:
-        """Record writes that the fast path has logged and acked. Return their log position."""
+        """Record writes that C code has already logged and acked. Return their log position."""
         self._appended = self.replica.queue.next
         self.replica.on_logged(changes, self._appended)
         return self._appended
@@ -318,10 +318,10 @@ class Node:
         return done.reads if done.changes is None and self.may_reply_at_once else b""
 
     def fast_log_record(self, done: FastResults) -> Persist | None:
-        """Return the log record for the writes in the fast-path batch `done`, to append at once.
+        """Return the log record for `done`, a batch of requests that C code has applied.
 
-        After the append, call `on_logged`. Return None if the batch must be passed to
-        `on_fast_path` instead, for example because earlier writes are still waiting for the log.
+        The caller must append the record at once and call `on_logged`. None means that `done` must
+        go to `on_fast_path` instead, e.g. because earlier writes are still waiting for the log.
         """
         # If the append fails, the caller must call `on_fast_path` and then `on_append_failed`.
         changes, queue = done.changes, self.replica.queue
@@ -330,9 +330,9 @@ class Node:
         return fast_record(queue.next, changes)
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Record that the writes of the fast-path batch `done` were appended to the log.
+        """Note that `record`, with the writes of requests handled in C (`done`), is in the log.
 
-        `record` is what was appended. Return the batch's encoded replies, which may now be sent.
+        Return the encoded replies to those requests, which may now be sent.
         """
         assert not self._answers_after_fsync and record.position > self._appended
         self._is_quiet = False

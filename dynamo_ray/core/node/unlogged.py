@@ -37,9 +37,9 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The log position at which the writes of a failed append were logged again.
+        """The log position that must be fsynced before the node confirms any write as durable.
 
-        The node confirms no write as durable until the log is fsynced up to this position.
+        It is where the writes of a failed append were logged again, or NEVER until they are.
         """
         return NEVER if self._failed_keys else self._retry_position
 

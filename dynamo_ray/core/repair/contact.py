@@ -27,12 +27,12 @@ class Contact:
         self.interrupted.update(nodes)
 
     def on_exchanged(self, node: bytes) -> None:
-        """Allow hinted handoff to `node` again, if its view shows this node is still a member."""
+        """Resume hinted handoff to `node` after gossip with it, unless this node was removed."""
         if self._is_member:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return effects that exchange views with reconnected `owners`, before hinted handoff."""
+        """Return effects that gossip with reconnected `owners`, which hinted handoff awaits."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

@@ -32,7 +32,7 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key in `message`, whether this node agrees to collect the key's garbage.
+    """Reply, for each key in `message`, whether its tombstone or other garbage may be removed.
 
     An owner agrees if its state of the key equals the sender's, and the garbage dates from before
     the wall time `limit_ms`. A node that is not an owner agrees if it does not hold the key.

@@ -46,7 +46,7 @@ SILENCE_MS = 1000  # a target that replied within this time cannot have restarte
 
 
 class Step(Enum):
-    """The steps of a transfer. The values are what `status` shows."""
+    """The phases of moving a replica to another node. The values appear in status reports."""
 
     OFFERING = "offering"
     SENDING_VOTES = "entrusting"

@@ -96,9 +96,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return (replica number, ownership generation) of the incoming transfer with id `token`.
+        """Return (index in `Ring.slots`, ownership version) of a replica that is being received.
 
-        Return None if no such transfer of `partition` is in progress.
+        Return None if no transfer of `partition` with the id `token` is in progress.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

@@ -51,10 +51,10 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Flag `key` for a new writer id if a merge restored one that this node had retired.
+        """Give `key`'s next write a new writer id, if a merge brought back an old id of this node.
 
-        `before` and `after` are the key's states around the merge. The node has forgotten the
-        retired id's counter, so writing under that id could give two versions the same dot.
+        `before` and `after` are the key's states around the merge. The node forgot the old id's
+        clock counter when it deleted the key, so reusing the id could give two versions one dot.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

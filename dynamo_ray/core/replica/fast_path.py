@@ -22,10 +22,10 @@ class Serving(IntEnum):
 
 
 class FastChanges(Protocol):
-    """The fast path's changes to keys, as parallel sequences with one item per change.
+    """The changes that C code made to keys, as parallel sequences with one item per change.
 
-    `partitions`, `keys`, `before`, `after` and `owners` are as in `Changes`. `records` and `hints`
-    hold what is written to the log.
+    `before` and `after` are a key's old and new state, and `owners` the nodes for which the key had
+    handoff hints. `records` and `hints` hold what is written to the log.
     """
 
     @property
@@ -55,7 +55,7 @@ class FastChanges(Protocol):
 
 
 def fast_record(position: int, changes: FastChanges) -> Persist:
-    """Return the log record of the fast path's changes, whose columns stay in C buffers."""
+    """Return the log record for `changes` made by C code, without copying them out of C memory."""
     return Persist(position, changes.partitions, changes.keys, changes.records, changes.hints)
 
 

@@ -20,7 +20,7 @@ SCAN_KEYS = 2000
 def page_of(replica: Replica, to: ReplyTo, message: Copy | Scan, max_bytes: int) -> Reply:
     """Return the reply, addressed to `to`, to a request for one page of a partition.
 
-    A `Scan` gets only keys. A `Copy` also gets their states, up to about `max_bytes` bytes.
+    A `Scan` request gets only keys. A `Copy` request also gets states, up to about `max_bytes`.
     """
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt

@@ -41,9 +41,9 @@ class RecentPuts:
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The two maps that hold the remembered put ids and their dots, as (newer, older).
+        """The (newer, older) dicts from put id to version id (dot), used to recognise retries.
 
-        A caller that adds to the newer map must then call `enforce_limit`.
+        A caller that adds to the newer dict must then call `enforce_limit`.
         """
         return self._young, self._old
 

@@ -230,7 +230,7 @@ class Replica:
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
         """Delete this node's copy of a key, and add the deletion to `changes` for the log.
 
-        `owners` has the node ids in the key's hints, so that a rollback can restore the hints.
+        `owners` has the ids of the nodes for which the key had handoff hints, for a rollback.
         """
         assert not self.hints.of(key), "a copy stays until its hints are delivered"
         state = self.maps[partition][key]
@@ -339,7 +339,7 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the other replicas each key in which this node has found an outdated duplicate put.
+        """Return effects that send the other owners each key found to have an outdated duplicate.
 
         A retried put can be applied at two nodes, which gives it two versions. Once one of them is
         overwritten, the other is an outdated duplicate, which every owner must hide from reads.

@@ -139,9 +139,9 @@ class WriteQueue:
         return self._assigned + 1
 
     def on_fast_logged(self, position: int, growth: int) -> None:
-        """Record that the fast path's changes were logged at `position` without being queued here.
+        """Advance the log position to `position`, for writes that C code logged without queueing.
 
-        `growth` is the number of bytes that they added to the node's data.
+        `growth` is the number of bytes that those writes added to the node's data.
         """
         assert position > self._assigned, "log positions grow"
         self._assigned = self.last = position

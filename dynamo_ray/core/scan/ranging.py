@@ -119,7 +119,10 @@ class PrefixListing:
         return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Drop from the listing `held` the keys that `node` deleted and keeps no tombstone for."""
+        """Remove from the keys listed so far (`held`) those that `node`'s `page` proves deleted.
+
+        Such a key is not in `page`, and its ballot predates the node's removal of tombstones.
+        """
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
         present = {key for key, summary in rows if summary_from(summary).ballot}

@@ -118,9 +118,10 @@ def _mint_by_merge(
 
 
 def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
-    """Return the client's new context for a retried put that was already applied as `dot`.
+    """Return the causal context to reply with when a client retries an already applied put.
 
-    `context` is the put's own context, if it had one, and `state` is the key's current state.
+    `dot` is the id of the version that the put created, `context` is the context that the client
+    sent, if any, and `state` is the key's current state.
     """
     # If the put had no context, the versions that it replaced may no longer be known. Returning
     # only the dot is safe then, because a smaller context can only make the next put replace fewer
@@ -135,7 +136,7 @@ def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes
 
 
 def own_dot(state: bytes | None, node_and_incarnation: bytes) -> Dot | None:
-    """Return the latest dot in `state` that the given node incarnation assigned, or None."""
+    """Return the newest write id (dot) in `state` from the given incarnation of a node, or None."""
     if state is None or node_and_incarnation not in clock_of(state):
         return None
     if is_simple(state):

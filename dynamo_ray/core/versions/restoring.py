@@ -19,7 +19,7 @@ RESTORER = b"restored"  # in the place of a node's id
 
 
 def restorer_id(now_ms: int, random: bytes) -> bytes:
-    """Return the writer id for one run of a restore, given 8 random bytes."""
+    """Return the vector clock id under which one restore of a backup writes. `random`: 8 bytes."""
     return writer_id(RESTORER, now_ms.to_bytes(6, "big") + random, 0)
 
 
@@ -32,10 +32,10 @@ def live_versions(state: bytes | None, now_ms: int) -> list[Version]:
 def overwriting(
     key: bytes, replaced: bytes, versions: Sequence[Version], first: Dot, now_ms: int
 ) -> bytes:
-    """Return a state that overwrites the state `replaced` with a backup's `versions`.
+    """Return a state of `key` in which a backup's `versions` supersede the state `replaced`.
 
-    They keep their values and expiries, but get consecutive new dots that start at `first`. The
-    writer id of `first` must be new to the key.
+    The versions keep their values and expiries, but get consecutive new ids (dots) that start at
+    `first`. The writer id in `first` must be new to the key.
     """
     # Wall times keep their order, so that `last_write_wins` chooses the same sibling as before.
     shift_ms = now_ms - max(one.wall_ms for one in versions)

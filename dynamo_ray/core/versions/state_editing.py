@@ -52,7 +52,7 @@ def split_state(state: bytes) -> Pieces:
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Return a dict from encoded dot to encoded version, for the versions in `pieces`.
+    """Return {encoded dot: encoded version} for `pieces`, a key's state split into its versions.
 
     An encoded dot names its writer by an index. In the result, these indexes refer to the list of
     writer ids `table`, so that two states can be compared as bytes.
