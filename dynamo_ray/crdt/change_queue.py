@@ -46,7 +46,7 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Time out the change, unless it is in a write that ends soon or has no deadline."""
+        """Fail the change with a timeout. Once sent, only if its write can outlast its deadline."""
         if self.result.done():
             return
         if self.sent_until is None:

@@ -21,5 +21,5 @@ class OpenedKeys(dict[bytes, None]):
             del self[next(iter(self))]
 
     def needs_check(self, key: bytes, value: bytes | None) -> bool:
-        """Return whether this put, or delete (None), might overwrite a shared value."""
+        """Return whether a put (a delete if `value` is None) might overwrite a shared value."""
         return key in self and (value is None or not is_shared(value))

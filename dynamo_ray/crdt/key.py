@@ -218,9 +218,9 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return a CRDT state with this change's additions.
+        """Return a CRDT delta with this change's additions, but not its removals.
 
-        The causal context also covers the puts with which this change announced a compaction.
+        The delta's causal context also covers this change's puts that announced a compaction.
         """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
@@ -264,7 +264,7 @@ class _Change:
         return await self._write(found, should_compact, must_compact)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
-        """Return the merged siblings, the change to make, and the entries that it removes."""
+        """Return (merge of the siblings read, this edit as a CRDT delta, entries removed)."""
         siblings = {payload: decode(payload) for payload in found.values}
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
@@ -299,7 +299,10 @@ class _Change:
         ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
 
     async def _renew_together(self, first: Found) -> Collection[Entry]:
-        """Change a large value whose TTL one concurrent writer renews. Return removed entries."""
+        """Apply the edit to a large value with a TTL, and return the entries removed.
+
+        Of concurrent writers, one rewrites the whole value to renew the TTL, and the others wait.
+        """
         self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
         if may_compact:
@@ -367,7 +370,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Replace the siblings by their merge with `change`; notify clients awaiting that merge."""
+        """Put the merged siblings plus `change`, renewing the TTL; signal any waiting clients."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -406,7 +409,7 @@ class _Change:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Wait for another client's compaction. Return None on progress, else the latest read."""
+        """Wait for another client to merge siblings. Return None on progress, else the last get."""
         found = await self._get()
         state = state_of(found)
         notice = policy.first_notice(state)

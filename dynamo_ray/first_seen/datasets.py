@@ -92,7 +92,7 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
 
 
 def unseen_rows(rows: pa.Table, arguments: ConnectArguments, call: PreparedCall) -> pa.Table:
-    """Add the rows' keys to the set, and keep the rows whose keys `call` was the first to add."""
+    """Add the rows' keys to a `first_seen` set. Return the rows whose keys `call` added first."""
     flags = asyncio.run(_add_keys(arguments, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 

@@ -79,8 +79,9 @@ class StoredSet:
     async def accept_rollback(self, id_: ExactFound) -> bool:
         """Reset the log's checksum if a restore has truncated the log. Return True if so.
 
-        A backup is not atomic, so it can hold a checksum without the last segments covered. A
-        restore shows as a jump in `id_.version`, which otherwise only `accept-loss` causes.
+        A backup is not atomic, so its checksum may cover log segments that the backup lacks. A
+        restore is detected by a jump in the version of the set's id key (`id_`), which otherwise
+        only the `accept-loss` command causes.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -115,7 +116,7 @@ class StoredSet:
                 await self._delete_log(log)
 
     async def _is_damaged(self, id_: ExactFound) -> bool:
-        """Return whether the key that points to the set's log was wrongly deleted or changed."""
+        """Return whether the key that holds the set's id (read as `id_`) was lost or corrupted."""
         if id_.value is not None:
             log = self.log_of(id_)
             if not keys.is_id(id_.value):

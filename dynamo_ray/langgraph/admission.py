@@ -49,7 +49,7 @@ class Refusal(Enum):
 
 
 class Position(NamedTuple):
-    """The head-record fields that a run compares to detect other writers. Pruning changes none."""
+    """The fields of a thread's state that reveal another run's write. Pruning changes none."""
 
     value_area: str
     epoch: int
@@ -73,10 +73,10 @@ def position_of(head: Head) -> Position:
 
 
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
-    """Return why the run may not commit on top of `head`, or None if it may.
+    """Return why the run may not write to the thread whose state is `head`, or None if it may.
 
-    `seen` is the position at which the run read or acquired the thread. It is None for a caller
-    that writes without reading, which therefore cannot have missed anything.
+    `seen` is the thread's state when the run read it or became its writer (`has_acquired`). It is
+    None for a caller that writes without reading, which therefore cannot have missed anything.
     """
     if head.writer == run_id or seen is None:
         return None
@@ -98,14 +98,14 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
 
 
 def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
-    """Return the head record with this run as sole writer. It cancels a pending prune or copy."""
+    """Return `head` with `run_id` as the thread's sole writer, and any prune or copy cancelled."""
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
     )
 
 
 def end_epoch(head: Head) -> Head:
-    """Return a head record that fences off the writer and all runs that have read the thread."""
+    """Return `head` with a new fencing epoch, so no run that has read the thread can commit."""
     ended = head.ended
     if head.writer and head.has_large_values:
         ended = (*ended, (head.epoch, head.value_count))
@@ -113,10 +113,10 @@ def end_epoch(head: Head) -> Head:
 
 
 def effective_writes(writes: Iterable[Write]) -> list[Write]:
-    """Deduplicate a checkpoint's pending writes, and sort them in the order of application.
+    """Return a checkpoint's pending writes, deduplicated, in the order LangGraph applies them.
 
-    `writes` are in the order of the log. The first write to a slot stays, except in the special
-    channels, where the last one does.
+    `writes` are oldest first. Of writes with the same task id and index, the first is kept, but in
+    LangGraph's special channels (such as errors and interrupts) the last.
     """
     slots: dict[tuple[str, int], Write] = {}
     for write in writes:
@@ -133,8 +133,8 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
     """Return whether the run that resumed an interrupt with `answer` may still be using it.
 
-    A run has finished with its answer when a task has interrupted again or failed. A run's writes
-    may be stored in any order, so this compares epochs.
+    That use ends when a task interrupts again or fails. The checkpoint's pending `writes` may be
+    stored in any order, so this compares the sequence numbers (epochs) of their runs.
     """
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     return 0 < last_stop(writes) < answer.epoch
@@ -143,7 +143,7 @@ def is_open(answer: Write, writes: Sequence[Write]) -> bool:
 def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
     """Return whether a graph has stored any progress since its interrupt was first resumed.
 
-    `entries` are the writes of the latest checkpoint, which was interrupted in the epoch `asked`.
+    `entries` are the latest checkpoint's writes. `asked` is the number of the interrupted run.
     """
     inputs = [one.number for one in entries if one.task_id == NULL_TASK and one.epoch > asked]
     return bool(inputs) and head.entry_count - min(inputs) >= len(inputs)

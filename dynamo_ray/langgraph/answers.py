@@ -40,7 +40,7 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record a task's resume values. Return a refusal if they conflict with another run's."""
+        """Record a task's resume values. Return the reason if they conflict with another run's."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

@@ -76,7 +76,7 @@ def running_nodes() -> list[Chain]:
 
 
 def starting_graph() -> Chain:
-    """Return the calling graph's Chain, creating one if needed, on its first checkpointer call."""
+    """Return the record that tracks the graph now making its first checkpointer call."""
     graph = _started.get()
     if graph is None or graph.is_graph or not graph.is_running:
         _started.set(graph := Chain(is_unreported=True))

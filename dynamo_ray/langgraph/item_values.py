@@ -1,4 +1,4 @@
-"""The encoding of items' values that JSON would change or refuse."""
+"""Encodes those values of LangGraph store items that JSON would alter or cannot represent."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def loads(packed: bytes) -> Any:
 
 
 def _extension(value: Any) -> Any:
-    """Make a value packable. Bypasses LangGraph's serializer for types it alters or refuses."""
+    """Convert a value for msgpack. Types that LangGraph would alter or reject are handled here."""
     for code, kind in COLLECTIONS.items():
         if type(value) is kind:
             return msgpack.ExtType(code, dumps(list(value)))

@@ -65,7 +65,7 @@ class Items:
         self._connection = connection
 
     async def locate(self, whole: bytes) -> bytes:
-        """Return an item's storage key: the full key `whole`, or a hashed form if it is long."""
+        """Return the key under which an item is stored: `whole`, or a hashed form if too long."""
         if len(whole) <= layout.LONGEST_KEY:
             return whole
         short = layout.shortened(whole)

@@ -58,7 +58,11 @@ class ThreadKeys:
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the key for a page of old checkpoints. `so_far` sums up this and earlier pages."""
+        """Return the key for a page: a stored batch of old checkpoints (`ids`) and their writes.
+
+        `area` is a key prefix, and `last` the page's last position in the thread's log. `so_far`
+        has the page count, highest checkpoint id and highest position up to and with this page.
+        """
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
         )
@@ -69,7 +73,7 @@ class ThreadKeys:
         return b"%b%b/value/" % (self.data, area.encode())
 
     def value(self, area: str, epoch: int, number: int) -> bytes:
-        """Return the prefix of a large value's pieces. Later values sort after it."""
+        """Return the key prefix of a large value's chunks. Prefixes sort by run, then `number`."""
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
     def pieces(self, area: str, large: BlobRef) -> list[bytes]:
@@ -77,7 +81,7 @@ class ThreadKeys:
         return [b"%b%d" % (start, index) for index in range(-(-large.size // PIECE_BYTES))]
 
     def split(self, area: str, large: BlobRef, value: bytes) -> dict[bytes, bytes]:
-        """Return the pieces of a large value by key."""
+        """Split `value` into chunks. Return them by key, as derived from the reference `large`."""
         return {
             key: value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
             for index, key in enumerate(self.pieces(area, large))
@@ -97,7 +101,7 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Parse the key of a large value's chunk into (writing run's epoch, value number)."""
+    """Return (run number, value number within that run) from the key of a large value's chunk."""
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 

@@ -41,7 +41,7 @@ _last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
 @dataclass
 class Waiting:
-    """An entry in a run's queue. After its commit, `entry` is the form in which it was stored."""
+    """A checkpoint or task writes queued for commit. Once committed, `entry` is the stored form."""
 
     entry: Entry
     is_direct: bool = False  # it comes from the program itself, and not from LangGraph
@@ -86,7 +86,7 @@ class GraphRun:
         self._known: dict[Name, str | None] = {}
 
     def begin(self, graph: Chain) -> GraphRun:
-        """Note that this is the run of a graph, which the current task or thread is starting."""
+        """Register this run as the writer for `graph`, which is starting. Return self."""
         self._graph = graph
         self._driver, self.activity.latest_run = ref(_current_driver()), self._id
         _graph_runs[self._id], self._predecessor = self, _last_begun.get()
@@ -94,7 +94,7 @@ class GraphRun:
         return self
 
     def follow(self, previous: GraphRun) -> None:
-        """Inherit the last read of `previous`, as `update_state` may read twice before writing."""
+        """Inherit the `previous` run's last read: `update_state` may read twice, then write."""
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
@@ -157,11 +157,11 @@ class GraphRun:
     def offer_for_reuse(
         self, entry: CheckpointEntry, versions: Mapping[str, Any], small: Mapping[str, Typed]
     ) -> None:
-        """Remember a stored checkpoint's values, so that its child can share them."""
+        """Cache a checkpoint's serialized channels, so that the next one reuses unchanged ones."""
         self._reusable[entry.namespace] = entry.id, dict(versions), Channels(small, entry.channels)
 
     def reusable(self, namespace: str, parent: str | None, versions: Mapping[str, Any]) -> Channels:
-        """Return the parent's values of those channels that still have the same version.
+        """Return the `parent` checkpoint's serialized channels whose versions equal `versions`.
 
         Only the parent qualifies, because two branches may give one version different values.
         """
@@ -184,9 +184,9 @@ class GraphRun:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Make the run's later writes fail with ThreadMovedOnError.
+        """Make this run's later writes fail with ThreadMovedOnError.
 
-        If another process's run resumed the interrupt first, they fail only if that run is alive.
+        If `reason` is a competing resume in another process, they fail only if that run is alive.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -285,7 +285,7 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Start heartbeats once a resumed run stores work; stop them at a root checkpoint."""
+        """Send heartbeats from a resumed run's first stored result to its next root checkpoint."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -298,7 +298,7 @@ class GraphRun:
                 )
 
     async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
-        """Try one commit. Return the thread's new state, and the entries that were stored."""
+        """Try once to commit `drafts`. Return the thread's new state and the log entries stored."""
         appended = paging.append(self._acquired(state.head), await self._placed(state.head, drafts))
         if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
             # The head must say that this run may leave pieces behind before it writes any.
@@ -328,7 +328,7 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, with the first marked as in order if it is the newest checkpoint."""
+        """Return `drafts`, clearing `is_unordered` on the first if it is the newest checkpoint."""
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts

@@ -51,7 +51,7 @@ class Invocation:
 
 @dataclass
 class Read:
-    """A read outside a graph, kept for a later write. Any copy of the context can invalidate it."""
+    """Links a read outside a graph to a later write. Any `contextvars` copy can clear the link."""
 
     run: GraphRun | None
 
@@ -98,7 +98,7 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the runs that may write based on this read of the thread, the likeliest first.
+        """Return the runs that may later write based on the caller's read, the likeliest first.
 
         Like the other methods, this must run in the `contextvars` context of the saver's caller.
         """
@@ -122,7 +122,7 @@ class Runs:
         checkpoint_id: str | None,
         child: str = "",
     ) -> GraphRun:
-        """Return the run that adds writes, or the checkpoint `child`, to this checkpoint."""
+        """Return the run that is putting task writes, or the new checkpoint with id `child`."""
         invocation = self.invocation(thread, config)
         if invocation and invocation.caller and not invocation.caller.is_running:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)

@@ -142,7 +142,11 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Drop a stale resume value from `found`, or have `run` watch a live one for conflicts."""
+        """Handle a `Command(resume=...)` value that an earlier run left in the checkpoint `found`.
+
+        If another run may still use the value, `run` checks its own resume values against it. A
+        value that is outdated, or that `run` cannot check, is removed from the pending writes.
+        """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:

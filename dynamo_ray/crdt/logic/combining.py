@@ -30,7 +30,7 @@ class Combination:
         self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
 
     def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
-        """Split the entries that the combined edit removed among the original edits."""
+        """Return, for each of the edits that were combined, the entries which that edit removed."""
         shares: list[list[Entry]] = [[] for _ in self._edits]
         for at, entry in (*((self._remover_of(one), one) for one in removed), *self._superseded):
             assert at is not None

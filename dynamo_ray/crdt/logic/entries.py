@@ -36,7 +36,7 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 class Edit(NamedTuple):
     """A change of a shared value: remove the observed entries that match `removes`; add `adds`.
 
-    `scope` allows indexing: every matching entry has one of `subjects_of(entry)` in `scope`.
+    `scope` lists the items or dict fields that `removes` can match, or ANYTHING (`subjects_of`).
     """
 
     adds: tuple[Entry, ...] = ()
@@ -45,7 +45,7 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the scopes whose removal may affect `entry`: the entry, its dict field, ANYTHING."""
+    """Return what a removal can target to match `entry`: the entry, its dict field, ANYTHING."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -87,7 +87,7 @@ def kind_of(entry: Entry) -> Kind:
 
 
 def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
-    """Return the type (set, dict or flag) of `value`; `wanted` wins if that is ambiguous."""
+    """Return `wanted` if `value` is empty or has entries of that type, else the type of `value`."""
     kinds = set()
     for entry in value.entries():
         kinds.add(kind_of(entry))

@@ -37,7 +37,7 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether the addition with the dot `reserved` should do the periodic compaction."""
+    """Return whether a periodic merge of siblings is due, judging by the dot's write counter."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
@@ -50,7 +50,7 @@ def should_compact(state: State) -> bool:
 
 
 def needs_notice(state: State) -> bool:
-    """Return whether a compaction of `state` is costly, and can be left to another client."""
+    """Return whether to announce a merge of these siblings: one is large, and none has a TTL."""
     return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
 
 
@@ -85,7 +85,7 @@ def poll_s(state: State) -> float:
 
 
 def first_notice(state: State) -> Dot | None:
-    """Return the version id of the earliest live announcement that a client is compacting."""
+    """Return the dot of the oldest unexpired sibling by which a client announced a compaction."""
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
@@ -93,7 +93,7 @@ def first_notice(state: State) -> Dot | None:
 
 
 def retry_pause_s(refusals: int, most_siblings: int) -> float:
-    """Return the maximum backoff after "too many siblings", or 0 to read the key instead."""
+    """Return the maximum pause after a put got "too many siblings", or 0 to read the key now."""
     is_usual = most_siblings >= 2 * COMPACTION_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
     return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
 

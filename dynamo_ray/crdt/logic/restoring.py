@@ -14,9 +14,9 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
 
 
 def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
-    """Return a value that has only `entries` and supersedes `current`, and the dot to store it as.
+    """Return a CRDT state that replaces `current` with `entries`, and the dot to store it under.
 
-    `writer` must be new to the key. The entries' ids come from that writer's lower dots.
+    The key must never have had the writer id `writer`, from which the entries' new ids are derived.
     """
     parts = {one: Part(part.seen) for one, part in current.parts.items()}
     dot = Dot(writer, 2 + len(entries) // BLOCK)

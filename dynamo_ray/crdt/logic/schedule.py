@@ -62,7 +62,7 @@ class Schedule(Generic[C]):
         return key not in self._running and bool(self._start_batch(key))
 
     def finish(self, batch_key: Hashable) -> list[list[C]]:
-        """End the batch in flight that has this key. Return the batches that start now."""
+        """Mark the batch of changes for `batch_key` as ended. Return the batches to send next."""
         return self._forget(self._running.pop(batch_key))
 
     def withdraw(self, change: C) -> list[list[C]]:
@@ -138,6 +138,6 @@ class _Subjects:
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
-    """Return (is added, item or field) for everything that `edit` adds or may remove."""
+    """Return (True, x) for each item or field x that `edit` adds, (False, x) if it may remove x."""
     added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
     return added | {(False, subject) for subject in edit.scope} if edit.removes else added

@@ -27,7 +27,7 @@ Entry = Hashable
 
 
 class Kind(IntEnum):
-    """The type of a shared value. The stored type matters only while the value is empty."""
+    """The type of a shared value. It is inferred from the contents, unless the value is empty."""
 
     SET = 1
     DICT = 2
@@ -36,7 +36,7 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """One writer id's part of a CRDT state: the entry numbers seen, and the entries present."""
+    """The part of a CRDT state from one writer: the sequence numbers seen, and the live entries."""
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -77,7 +77,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT state that adds `entries`, with unique ids derived from `reserved`."""
+    """Return a CRDT delta that adds `entries`, with ids derived from the dot of an earlier put."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -19,7 +19,7 @@ def reads_match_model(model: Model) -> Iterable[str]:
 
 
 def additions_kept(model: Model) -> Iterable[str]:
-    """Check that the final read includes each acknowledged addition not undone in its own batch."""
+    """Report acknowledged additions that the final read lacks, unless the same put removed them."""
     for call, final in _acknowledged(model):
         is_due = any(one.call is call for one in lasting_additions(call.batch))
         if is_due and call not in final.changes:

@@ -31,9 +31,10 @@ class Fact(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A recorded put that changes or compacts a shared value. `read` is the get before it.
+    """A simulated put that changes a shared set, dict or flag, or merges its siblings.
 
-    `batch` has all calls that the client combined into it, in order of invocation.
+    `read` is the get on which the put is based, if any. `batch` lists, oldest first, the method
+    calls (such as `add`) whose changes the client sent together in this one put.
     """
 
     write: Write
@@ -142,7 +143,7 @@ class Model:
         return Events(frozenset({call}), added, self.removed_by(call, put.read))
 
     def removed_by(self, call: SharedCall, read: Read | None) -> frozenset[Addition]:
-        """Return the additions that `call` removes: those that match in any sibling of `read`."""
+        """Return the additions that `call` removes from the siblings returned by the get `read`."""
         if call.removes is None:
             return frozenset()
         visible = [events for kind, events in self._siblings(read) if kind == Kind.VALUE]

@@ -152,7 +152,7 @@ class ChecksummedLog:
         return [reply for one in held for reply in self._ask(one.waiter)]
 
     def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
-        """Return the replies that a checksum put unblocks. `version` is None on a conflict."""
+        """Return the replies that waited for a checksum put, or none if it conflicted (None)."""
         assert self._writing is not None
         record, self._writing = self._writing, None
         if version is None:
@@ -189,7 +189,7 @@ class ChecksummedLog:
         self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
     def _ready(self, replies: list[Reply[Waiter[Respond]]]) -> list[Reply[Respond]]:
-        """Return the replies to send now, and hold back those that no stored checksum covers."""
+        """Return the replies to send now. Results wait until the log's checksum has been stored."""
         ready = []
         for reply in replies:
             if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:

@@ -33,7 +33,7 @@ def empty_record(log: bytes) -> ChecksumRecord:
 
 
 def first_record(log: bytes) -> ChecksumRecord:
-    """Return the checksum record of a new log, which holds FIRST_SEGMENT."""
+    """Return the length and checksum of a newly created log with the key prefix `log`."""
     return ChecksumRecord(1, chained(empty_record(log).checksum, FIRST_SEGMENT))
 
 

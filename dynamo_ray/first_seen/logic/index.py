@@ -27,7 +27,7 @@ class KeyIndex:
 
     @property
     def size(self) -> int:
-        """The bytes of all records and callers."""
+        """The memory, in bytes, of the index's key hashes and call ids."""
         return self.count * RECORD_BYTES + len(self._callers)
 
     def holders(self, digests: Sequence[bytes]) -> list[bytes | None]:

@@ -155,7 +155,7 @@ class SeenLog(Generic[To]):
         return []
 
     def on_appended(self, is_stored: bool) -> list[Reply[To]]:
-        """Return the replies that awaited an append, or requeue their requests on a conflict."""
+        """Return the replies for a stored log segment. After a conflict, requeue its requests."""
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:
@@ -196,7 +196,7 @@ class SeenLog(Generic[To]):
         return round_
 
     def _decide(self, entry: Entry, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
-        """Return the answer for each key of a request, and the keys that it must add to the log."""
+        """Return a "first seen" flag for each key of a request, and the key hashes to append."""
         digests, caller = split_digests(entry.digests), entry.caller
         flags, granted = bytearray(), []
         for digest, stored in zip(digests, self.index.holders(digests), strict=True):

@@ -32,7 +32,7 @@ def segment_key(log: bytes, number: int) -> bytes:
 
 
 def digests_that_fit(value_bytes: int) -> int:
-    """Return how many digests one entry can have if its segment must fit in `value_bytes`."""
+    """Return how many key hashes of one request fit in a log segment of `value_bytes`."""
     return max(1, (value_bytes - len(FORMAT) - ENTRY_HEAD.size) // DIGEST_BYTES)
 
 

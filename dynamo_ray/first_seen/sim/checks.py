@@ -66,8 +66,8 @@ def check_first_seen(
 ) -> tuple[Verdict, ...]:
     """Return verdicts on whether each key was new to exactly one call, and retries agreed.
 
-    `reports` are false reports of damage. A set damaged on purpose (`is_damaged`) may refuse calls,
-    but must never answer wrongly.
+    `reports` describe calls that were wrongly told that their set is corrupt; each is a violation.
+    If the simulator did corrupt the set (`is_damaged`), calls may fail, but not answer wrongly.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

@@ -23,7 +23,7 @@ from dynamo_ray.langgraph.threads.records import (
 def unreferenced_keys(
     listed: Iterable[bytes], head: Head, entries: Iterable[Entry], keys: ThreadKeys
 ) -> list[bytes]:
-    """Return all garbage among the listed keys of a thread, given all of its entries."""
+    """Return the `listed` keys that neither the thread's whole log nor a current writer needs."""
     areas = {head.value_area, head.page_area, head.staging_area}
     referenced = {(one.epoch, one.number) for entry in entries for one in large_values(entry)}
     next_value = head.epoch, head.value_count  # the current run may be writing this and later ones
@@ -65,7 +65,8 @@ def latest_only(entries: Sequence[Entry]) -> list[Entry]:
 def survivors(entries: Sequence[Entry], keeps: Callable[[CheckpointEntry], bool]) -> list[Entry]:
     """Return the checkpoints that `keeps` accepts, with their writes, in the order of `entries`.
 
-    Ancestors from which their delta channels are rebuilt also remain, but are hidden.
+    LangGraph rebuilds a `DeltaChannel` by replaying the writes of earlier checkpoints. The earlier
+    checkpoints needed for that are returned too, marked `is_hidden` so that users do not see them.
     """
     checkpoints = {
         (entry.namespace, entry.id): entry

@@ -30,7 +30,7 @@ def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Cont
 
 
 def ranks(entries: Iterable[Entry]) -> dict[Name, Rank]:
-    """Return a sort key for each checkpoint, given the entries in the order of the log."""
+    """Return a history-order sort key for each checkpoint. `entries` must be in commit order."""
     found: dict[Name, Rank] = {}
     parents: dict[Name, Name] = {}
     highest: dict[str, Rank] = {}

@@ -11,10 +11,10 @@ FIRST_KEYS, GROWTH = 32, 8
 
 
 class PageListing:
-    """The progress of listing the pages of one namespace, or of all if `namespace` is None.
+    """A cursor over the keys of pages (batches of old checkpoints) in one namespace, or in all.
 
-    The caller lists `limit` keys with `prefix` after `after`, and passes them to `add`.
-    `last` and `highest` bound the entry numbers and checkpoint ids in the pages not yet listed.
+    The caller lists up to `limit` keys that have `prefix` and follow `after`, and calls `add`.
+    `last` and `highest` are upper bounds of the log positions and checkpoint ids not yet listed.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -35,7 +35,7 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Return the committed pages among the listed keys. Sets `has_gap` if a page is missing."""
+        """Parse keys into committed batches of checkpoints. Set `has_gap` if a batch is missing."""
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

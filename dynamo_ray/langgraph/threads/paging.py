@@ -41,7 +41,7 @@ class Appended(NamedTuple):
 
 
 def append(head: Head, drafts: Iterable[Entry]) -> Appended:
-    """Append to a thread's head record as many entries as fit in one commit, at least one."""
+    """Append to `head` as many of the new log entries `drafts` as fit in a commit, at least one."""
     entries: list[Entry] = []
     values: dict[BlobRef, bytes] = {}
 
@@ -71,7 +71,7 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
 
 def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
-    """Move old entries out of a full head record. Return the new head and the keys to write."""
+    """Move old checkpoints from a full head record to own keys. Return (new head, keys to put)."""
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]
@@ -100,7 +100,7 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
 def rebuild(
     head: Head, area: str, entries: Sequence[Entry], keys: ThreadKeys
 ) -> tuple[Head, dict[bytes, bytes]]:
-    """Return a head record with exactly `entries`, and its pages under a new key prefix."""
+    """Lay out a thread anew with only `entries`. Return (head record, other keys to put)."""
     unpaged = head._replace(
         page_area=area,
         entries=tuple(entries),
@@ -112,7 +112,10 @@ def rebuild(
 
 
 def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
-    """Return the latest root checkpoint and its writes: kept in the head, they save a get."""
+    """Return the root graph's latest checkpoint and writes, if small enough for the head record.
+
+    Keeping them in that record lets a reader get the thread's current state with one request.
+    """
     root = [entry for entry in entries if entry.namespace == ROOT]
     ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]
     latest = tuple(entry for entry in root if ids and entry.id == ids[-1])

@@ -20,7 +20,7 @@ ROOT = ""  # the namespace of the outermost graph
 
 
 class BlobRef(NamedTuple):
-    """A reference to a separately stored value, by the writing run's epoch and a serial number."""
+    """A reference to a separately stored value: value number `number` of run number `epoch`."""
 
     epoch: int
     number: int
@@ -31,7 +31,7 @@ Body = bytes | BlobRef
 
 
 class CheckpointEntry(NamedTuple):
-    """A checkpoint. `body` holds it without the values in `channels`, which are large."""
+    """A stored checkpoint. `channels` has its large channel values, and `body` the rest of it."""
 
     number: int  # the position in the thread's log, from 1
     namespace: str
@@ -61,7 +61,7 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """Totals over pages (batches of old checkpoints): count, highest id, highest entry number."""
+    """A summary of stored batches of checkpoints: their count, highest id and last log position."""
 
     total: int = 0
     highest_id: str = ""

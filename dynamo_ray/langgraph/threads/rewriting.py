@@ -90,7 +90,7 @@ async def copy(source: Thread, target: Thread) -> None:
 
 
 class Rewrite:
-    """Rewrites a thread under a new key prefix (area), and switches to it with one commit."""
+    """Writes a thread's new contents under a fresh key prefix, then switches to them atomically."""
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
@@ -102,7 +102,7 @@ class Rewrite:
         return area
 
     async def perform(self, attempt: Callable[[State], Awaitable[None]]) -> None:
-        """Repeat `attempt` until no other writer interferes, and then delete the garbage."""
+        """Retry `attempt` until no writer interferes, then delete the thread's unused keys."""
         try:
             await self._thread.reading(attempt)
         except ThreadConflictError:
@@ -111,7 +111,7 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Protect the new key prefix from garbage collection, and write the pages under it."""
+        """Exempt the key prefix of `head` from cleanup, and put the history (`pages`) there."""
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
         )
@@ -122,7 +122,7 @@ class Rewrite:
         return staged
 
     async def switch(self, state: State, head: Head) -> None:
-        """Make `head` the thread's head, provided that nobody has committed since `state`."""
+        """Commit `head`, or raise StaleSnapshotError if the thread has changed since `state`."""
         switched = head._replace(staging_area="", has_garbage=True)
         if (await self._thread.commit(state, lambda _: switched)).head.page_area != head.page_area:
             raise StaleSnapshotError

@@ -39,9 +39,9 @@ def checkpoint_entry(
     metadata: CheckpointMetadata,
     unchanged: Channels,
 ) -> tuple[CheckpointEntry, dict[str, Typed]]:
-    """Serialize a checkpoint, except for the `unchanged` channels, which are already stored.
+    """Serialize a checkpoint, reusing the already serialized channels in `unchanged`.
 
-    Returns its entry, and the small values in that entry's body.
+    Returns the record for the thread's log, and the channel values small enough to be inlined.
     """
     values = checkpoint["channel_values"]
     small: dict[str, Typed] = {}
@@ -106,7 +106,7 @@ def is_same(serde: SerializerProtocol, stored: Typed, value: Any) -> bool:
 
 
 class Decoder:
-    """Deserializes entries whose large values the snapshot has loaded."""
+    """Deserializes checkpoints and task writes, once `Snapshot.load` has fetched large values."""
 
     def __init__(self, serde: SerializerProtocol, snapshot: Snapshot) -> None:
         self._serde, self._snapshot = serde, snapshot

@@ -66,7 +66,7 @@ class Snapshot:
         return [left.pop() for _ in range(min(most, len(left)))]
 
     def is_before(self, entry: CheckpointEntry, other: CheckpointEntry) -> bool:
-        """Return whether `entry` precedes `other` in the history. `entry` must be from `older`."""
+        """Return whether checkpoint `entry`, which `self.older()` returned, precedes `other`."""
         if not self.head.is_unordered:
             return entry.number < other.number
         return self._place(entry) < self._place(other)
@@ -108,9 +108,9 @@ class Snapshot:
         return self._checkpoints.get((namespace, checkpoint_id))
 
     async def fetch(self, ids: Sequence[str], reads_ahead: bool = False) -> None:
-        """Read the pages that may hold these checkpoints or their writes.
+        """Load the stored batches of history that may hold the checkpoints `ids` or their writes.
 
-        With `reads_ahead`, the same request also reads some of the pages before them.
+        With `reads_ahead`, the same request also loads a few older batches.
         """
         if not ids:
             return
@@ -135,7 +135,7 @@ class Snapshot:
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
-        """Fetch and cache the separately stored values among `bodies`, replacing the last cache."""
+        """Fetch the large values that `bodies` refer to, and cache only those values."""
         wanted = {body for body in bodies if isinstance(body, BlobRef)}
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area

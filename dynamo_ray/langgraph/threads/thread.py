@@ -61,7 +61,7 @@ class Thread:
         return Snapshot(self.connection, self.keys, head, namespace)
 
     async def reading(self, work: Callable[[State], Awaitable[T]]) -> T:
-        """Call `work` with the current state, and again if the thread is pruned meanwhile."""
+        """Return `work(thread's state)`, retrying if a concurrent change outdates the state."""
         attempts = Attempts(self)
         while True:
             await attempts.next()
@@ -74,7 +74,7 @@ class Thread:
         change: Callable[[Head], Head],
         values: Mapping[BlobRef, bytes] | None = None,
     ) -> State:
-        """Replace the head with `change(head)` if it is unchanged, after writing `values`.
+        """Store the large `values`, then compare-and-set the head record to `change(head)`.
 
         Returns the thread's state afterwards. The caller must look at it to learn whether the
         change was made, because a repeated request can conflict with its own first attempt.
@@ -96,7 +96,7 @@ class Thread:
         return await self.collect_garbage() if items else await self.read()
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
-        """Write the older entries or large values that the head record is going to reference."""
+        """Put `items` (key to value) with a TTL longer than the thread's own, `head.ttl_s`."""
         await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
 
     async def turn_holder(self) -> str:
@@ -170,7 +170,7 @@ class Thread:
 
 
 class Threads:
-    """All threads under one prefix."""
+    """Access to all LangGraph threads that are stored under one key prefix."""
 
     def __init__(self, connection: ExactConnection, prefix: str, ttl_s: float | None) -> None:
         self._connection, self._prefix, self._ttl_s = connection, prefix, ttl_s

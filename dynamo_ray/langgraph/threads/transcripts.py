@@ -14,7 +14,7 @@ from dynamo_ray.errors import BadRequestError
 
 
 class Transcripts:
-    """The messages that one run has put so far, by the id of their transcript."""
+    """The messages that one run has checkpointed so far in each LangGraph `TranscriptChannel`."""
 
     def __init__(self) -> None:
         self._messages: dict[str, list[Any]] = {}
