@@ -28,7 +28,10 @@ def digests(view_rows: list[Any]) -> list[bytes]:
 
 
 def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
-    """Return the short status of `actor`. `known` has hashes of the caller's membership view."""
+    """Return a member's short status, with the membership records that the caller may lack.
+
+    `known` holds a hash for each bucket of the caller's records. Matching buckets are omitted.
+    """
     status = actor.describe()
     answer = {name: status[name] for name in FIELDS if name in status} | {"time": time.time()}
     if "view" in status:

@@ -25,7 +25,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def name_in(folder: Path) -> str:
-    """Return the name of the disk with the data directory `folder`, or "" if it has none."""
+    """Read the disk's identifying name from the data directory `folder`; "" if none is stored."""
     try:
         return (folder / NAME_FILE).read_text("ascii", "replace").strip()
     except (FileNotFoundError, NotADirectoryError):
@@ -33,7 +33,10 @@ def name_in(folder: Path) -> str:
 
 
 def inspect(folder: Path, give_name: str = "") -> Disk:
-    """Return the name and usability of `folder`'s disk, first naming it `give_name` if unnamed."""
+    """Return the name stored in the data directory `folder`, and any problem with using it.
+
+    The name identifies the disk. If there is none yet, `give_name`, if given, is stored first.
+    """
     try:
         if give_name and not name_in(folder):
             write_private(folder / NAME_FILE, f"{give_name}\n", overwrite=False)
@@ -53,7 +56,7 @@ def inspect(folder: Path, give_name: str = "") -> Disk:
 
 
 def name_prefix(host: str) -> str:
-    """Return the part of a disk's name that comes from the host name."""
+    """Return `host` shortened and sanitised, as the prefix for generated names of its disks."""
     return re.sub("[^A-Za-z0-9]+", "-", host.partition(".")[0])[:40].strip("-")
 
 
@@ -62,7 +65,7 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """Delete the disk's name file, and `folder` if then empty, unless node data remains."""
+    """Unless `folder` has node data, delete the file naming its disk, and `folder` if empty."""
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
@@ -70,7 +73,7 @@ def delete_name(folder: Path) -> None:
 
 
 def check(folder: Path, machine: str) -> None:
-    """Raise DataDirectoryError unless `folder` is on the disk named `machine`."""
+    """Raise DataDirectoryError unless the disk name saved in `folder` equals `machine`."""
     if (found := name_in(folder)) != machine:
         raise DataDirectoryError(
             f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"

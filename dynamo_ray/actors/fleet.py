@@ -97,7 +97,7 @@ class ClusterInfo:
 
 
 def known_machines(info: ClusterInfo) -> list[Machine]:
-    """Return the responsive storage machines, found by Ray label or (with `spread`) disk name."""
+    """Return the responsive storage machines, identified by a Ray label or a file on the disk."""
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 
@@ -107,7 +107,7 @@ def default_homes(info: ClusterInfo) -> dict[str, str]:
 
 
 def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
-    """Return {coordinator name: machine of its storage node}, or {} if the pool size is fixed."""
+    """Return {coordinator: machine it should run on}, or {} if the coordinator count is fixed."""
     return default_homes(info) if pool_setting.is_automatic(info.config.cluster_id) else {}
 
 
@@ -260,7 +260,7 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return {member name: short status}, omitting the parts of its view that match `known`."""
+    """Return {member: short status}, without the membership records that the view `known` has."""
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)
@@ -292,7 +292,8 @@ def publish_within(
 ) -> None:
     """Send a membership view to the serving nodes, with a deadline.
 
-    A node ignores the view if it arrives over `within_s` after that node's report in `statuses`.
+    `statuses` has each node's latest status. A node ignores the view if it arrives more than
+    `within_s` seconds after the node produced that status.
     """
     rows, calls = view.to_rows(), {}
     for name, one in statuses.items():
@@ -310,7 +311,7 @@ def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
 def dir_for_new_node(
     cluster: str, machine: str, view: View, statuses: Mapping[str, Mapping[str, Any]]
 ) -> Path:
-    """Check that `machine`'s release can run a new node; return the cluster's data directory."""
+    """Return the cluster's data directory, after checking that `machine` has a recent release."""
     if not (folders := data_dirs(statuses)):
         raise UnavailableError(
             1,

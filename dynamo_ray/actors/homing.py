@@ -2,8 +2,8 @@
 
 - In a cluster created with `spread`, actors are pinned to Ray node ids, which change whenever Ray
   restarts on a machine. Such an actor is created anew on the Ray node that has its disk now.
-- A coordinator that Ray restarted on another machine returns once its node answers again.
-- A change of the pool that was interrupted is finished.
+- A coordinator that Ray restarted on another machine returns once its storage node answers again.
+- An interrupted change of the number of coordinators is finished.
 
 Of the responsive coordinators, the first by name moves all other members, and the second moves the
 first coordinator.
@@ -41,7 +41,7 @@ class Repair(NamedTuple):
 
 
 def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
-    """Periodically move actors back to their assigned machines. Runs in the coordinator `me`."""
+    """In the coordinator named `me`, keep moving misplaced actors to their assigned machines."""
     since: dict[str, float] = {}
     earlier = 0
     # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
@@ -60,7 +60,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return actions for the coordinator `me`: move misplaced actors, finish resizing the pool."""
+    """Return the actor moves and coordinator starts or stops that the coordinator `me` must do."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []
@@ -99,7 +99,7 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
-    """Yield a restart for each unresponsive member whose disk is now on another Ray node."""
+    """Yield a restart action for each unresponsive member whose disk has a new Ray node id."""
     cluster = info.config.name
     nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}

@@ -1,4 +1,4 @@
-"""Starting and stopping coordinators, at cluster startup and when the pool or ring changes.
+"""Starting and stopping coordinators, at startup and when their number or the ring changes.
 
 All members learn of new coordinators before old ones stop.
 """

@@ -19,7 +19,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def introduce_members(cluster: str, me: str) -> None:
-    """Exchange views among all members through Ray, until the node named `me` can use gossip."""
+    """Exchange members' addresses through Ray until the restarted node `me` can gossip again."""
     backoff = Backoff(FIRST_PAUSE_S, MAX_PAUSE_S)
     while True:
         sleep(backoff.next_s())

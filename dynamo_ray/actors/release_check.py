@@ -34,7 +34,8 @@ _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()
 def running(actor: Any, label: str) -> dict[str, Any]:
     """Return this member's release, feature level, machine name and encryption mode.
 
-    `label` is the Ray label that holds the machine's name.
+    The feature level numbers the protocol features that the release supports. `label` is the Ray
+    label that holds the machine's name.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}
@@ -50,7 +51,7 @@ def running(actor: Any, label: str) -> dict[str, Any]:
 
 
 def installed(actor: Any) -> dict[str, Any]:
-    """Return the release and feature level that the member would run after a restart."""
+    """Return the release and protocol feature level that the member would run after a restart."""
     output, problem = _run_python(_IMPORT_CODE)
     if output and not problem:
         *_, version, level = output.split()

@@ -46,7 +46,7 @@ def monitor_machines(cluster: str, me: str, view: Callable[[], View] = View) -> 
 
 
 def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
-    """Restart the members that ran on the dead Ray nodes `lost`, on the replacement machines.
+    """Restart the members of the dead Ray nodes `lost` on the machines that replaced them.
 
     Only the surviving coordinator whose name sorts first does this; `me` is the caller's name.
     """

@@ -40,7 +40,7 @@ SILENT = "it did not answer"
 
 @dataclass(frozen=True, slots=True)
 class ObservedCluster:
-    """The status of all members of a cluster at one moment, as an upgrade sees it."""
+    """A snapshot of all members' states and releases, from which a rolling restart is planned."""
 
     place: ClusterInfo
     moving: int  # the number of slots being moved

@@ -18,10 +18,10 @@ class MergedValue(Protocol):
 
     @property
     def identity(self) -> Hashable:
-        """A comparison key, which is equal for two values if readers see the same contents."""
+        """A value that is equal for two CRDTs if readers see the same contents in both."""
 
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
-        """Return the payload and dot of a write that resets the key's `state` to this value."""
+        """Return (payload, dot) for a write by `writer` that resets `state` to this CRDT value."""
 
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value

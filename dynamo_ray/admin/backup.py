@@ -165,7 +165,7 @@ class _BackupWriter:
             raise failed.args[0] from None
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
-        """Iterate over `pages` from a worker thread, fetching each page in the event loop."""
+        """Let a worker thread iterate over the async iterator `pages`, run in the event loop."""
         while (page := runtime.call_in_loop(self._next(pages), self._loop)) is not None:
             yield page
 

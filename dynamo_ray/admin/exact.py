@@ -48,7 +48,7 @@ class Values:
         return [found[key] for key in keys]
 
     async def restore(self, rows: Sequence[ExactRow]) -> set[bytes]:
-        """Write exact keys from a backup to the cluster, and return those that were written.
+        """Write a backup's linearizable keys to the cluster, and return the keys written.
 
         A key is skipped if the cluster has deleted it, or has the same or a later version.
         """
@@ -125,7 +125,7 @@ async def rows_of(
 async def keys_of(
     reader: Reader, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[bytes], None]:
-    """Yield a partition's exact keys, in batches small enough to read in one request.
+    """Yield a partition's linearizable keys, in batches small enough to read in one request.
 
     Raises UnavailableError unless a majority of the owners can list the keys. If the cause is lost
     Paxos state and the set `lost` is given, adds the partition to that set instead.
@@ -144,7 +144,7 @@ async def keys_of(
 async def liveness_of(
     reader: Reader, values: Values, partition: int
 ) -> AsyncGenerator[dict[bytes, bool], None]:
-    """Yield pages of a partition's exact keys, with True for a value and False for a tombstone."""
+    """Yield a partition's linearizable keys in pages of {key: True if live, False if deleted}."""
     majority = reader.config.settings.n // 2 + 1
     async for page in _summaries_of(reader, partition):
         latest = {key: max(known) for key, known in page.items()}

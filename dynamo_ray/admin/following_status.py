@@ -14,8 +14,8 @@ STALE = "Ray's machines are not being checked, so no node is added or replaced; 
 class FollowingStatus:
     """The status of automatic node changes as Ray's machines come and go (`--follow-machines`).
 
-    `replace_after_s` is 0 if following is off. `done` holds the latest changes as (Unix time,
-    sentence), and `waiting` a sentence for each change that is under way or held back.
+    `replace_after_s` is the wait before a lost machine is replaced (0: option off). `done` lists
+    recent changes as (Unix time, text). `waiting` describes the ongoing or postponed changes.
     """
 
     replace_after_s: float = 0.0

@@ -28,7 +28,7 @@ SHORTENED = 0.9
 
 
 async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
-    """Return {object id: main key} for the backup's multi-key objects, such as LangGraph threads.
+    """Return {object id: root key} for the backup's multi-key objects, such as LangGraph threads.
 
     Raises BadRequestError or BackupRefusedError if the restore would leave an object incomplete.
     """
@@ -94,7 +94,7 @@ class ExactRestorer:
         return self._done
 
     def _root_of(self, key: bytes) -> bytes:
-        """Return the main key of the multi-key object (say, a set) containing `key`, else `key`."""
+        """Return the root key of the multi-key object (say, a set) that has `key`, else `key`."""
         return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
@@ -113,9 +113,10 @@ class ExactRestorer:
             (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
 
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
-        """In an overwrite, count or delete the partition's keys that are not in the backup.
+        """Compare a partition's linearizable keys in the cluster with the backup's, `saved`.
 
-        In a dry run, return the keys of `saved` that a newer tombstone would keep deleted.
+        An overwriting restore counts or deletes the keys that the backup lacks. A dry run returns
+        the backup's keys that a tombstone would keep deleted; a real run returns an empty set.
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
@@ -187,7 +188,7 @@ class ExactRestorer:
         return not self._is_same(row, found) and not self._has_expired(row)
 
     def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether the backup's `row` (say, a lock) has expired but its key is in use now."""
+        """Return whether a backed-up key (say, a lock) has expired, but has a live value again."""
         return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
@@ -210,7 +211,7 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether the saved TTL has run out. Never true for parts of a multi-key object."""
+        """Return whether a backed-up key has expired. In a multi-key object, only the root can."""
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

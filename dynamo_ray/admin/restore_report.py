@@ -27,7 +27,7 @@ def lacking_in(backup: Backup) -> str:
 
 
 class Outcome(StrEnum):
-    """The outcome of a restore for one key. Each is a field of RestoreCounts."""
+    """What a restore did to one key. RestoreCounts has a counter for each of these outcomes."""
 
     RESTORED = auto()
     OVERWRITTEN = auto()
@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """Counts keys by whether the backup's version is new, newer, concurrent or already known."""
+    """Key counts by how the backup's version relates to the cluster's: newer, concurrent, etc."""
 
     new: int = 0
     newer_in_backup: int = 0
@@ -139,7 +139,7 @@ class RestoreResult:
         return self.ordinary.not_restored + self.shared.not_restored + exact
 
     def advice(self, option: str = "overwrite=True") -> str:
-        """Return a sentence that says how to restore the remaining keys, or "" if none remain."""
+        """Return advice on keys that were not restored or that the backup lacks; "" if none."""
         if not self.not_restored:
             return self.lacking
         keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"

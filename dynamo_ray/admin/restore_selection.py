@@ -18,8 +18,8 @@ EXAMPLES = 5
 def own_prefix(key: bytes) -> bytes:
     """Return the most specific restore prefix that still selects the linearizable key `key`.
 
-    For the main key of a LangGraph thread or first_seen set, a slash is appended: the prefix `t1/`
-    selects the thread `t1` but not `t10`.
+    If `key` names a multi-key object (a LangGraph thread or a `first_seen` deduplication set), a
+    slash is appended: the prefix `t1/` selects the thread `t1` but not `t10`.
     """
     return key + b"/" if is_thread_or_set(key) else key
 
@@ -30,7 +30,7 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether `prefix` selects dataset rows but not `key`, which holds their schema."""
+    """Return whether restoring `prefix` brings back a dataset's rows but not its schema, `key`."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)
@@ -39,8 +39,8 @@ def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
     """Return (a summary of the backup's keys that match `prefix`, a warning or "").
 
-    The warning is for a prefix that names one LangGraph thread or first_seen set, but selects
-    others too. Raises BackupRefusedError if a file of the backup is damaged.
+    It warns if `prefix` names one multi-key object, such as the LangGraph thread `t1`, but also
+    matches others (`t10`). Raises BackupRefusedError if a file of the backup is damaged.
     """
     count, first = 0, list[bytes]()
     try:

@@ -18,18 +18,18 @@ T = TypeVar("T")
 
 
 class Source:
-    """Reads a verified backup, regrouping its keys into the target cluster's `partitions`."""
+    """Reads a verified backup, regrouping its keys for a cluster with `partitions` partitions."""
 
     def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
         self.backup, self.prefix, self.partitions = backup, prefix, partitions
         self._folder = folder
 
     def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
-        """Yield (partition, {key: state}) for the eventually consistent keys under the prefix."""
+        """Yield (partition, {key: state}) for the eventually consistent keys to be restored."""
         return self._by_partition(self.backup.files, self._read_states)
 
     def exact_rows(self) -> AsyncIterator[tuple[int, dict[bytes, ExactRow]]]:
-        """Yield (partition, {key: row}) for all linearizable keys, ignoring the prefix."""
+        """Yield (partition, {key: row}) for all the backup's linearizable keys, unfiltered."""
         return self._by_partition(self.backup.exact_files, self._read_exact)
 
     def _read_states(self, partition: int) -> dict[bytes, bytes]:

@@ -43,7 +43,7 @@ class _Contents(NamedTuple):
 
 
 def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
-    """Predict the restore's outcome if a key's backup state `saved` is merged into `held`."""
+    """Predict the outcome of merging a key's backup state `saved` with its live state `held`."""
     if held in (None, saved) and _is_plain(saved):
         return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return how a restore reports a key that the backup lacks; None if deleted or expired."""
+    """Classify a key that the backup lacks by its live state `held`; None if it has no value."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

@@ -235,7 +235,7 @@ def _fast_path(answer: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
-    """Add `live_keys` to the counts of an older node, using its stored keys as an estimate."""
+    """Add `live_keys` to a node's counts if its old release omits it, using the stored keys."""
     stored = counts.get("keys", 0)
     return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 

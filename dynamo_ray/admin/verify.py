@@ -140,7 +140,7 @@ class _Comparison:
     async def _differing_keys(
         self, nodes: Sequence[bytes], buckets: Iterable[int]
     ) -> dict[bytes, dict[bytes, bytes]]:
-        """Return {key: {node: digest}} for the keys in these buckets that differ between nodes."""
+        """Return {key: {node: digest}} for keys in these Merkle `buckets` whose copies differ."""
         wanted = sorted(buckets)
         listed = await asyncio.gather(*(self._keys(node, wanted) for node in nodes))
         digests = {node: of for node, of in zip(nodes, listed, strict=True) if of is not None}

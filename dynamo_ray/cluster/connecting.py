@@ -300,7 +300,7 @@ def connect_args(
 async def _connect_first(
     arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Try the cluster's candidate addresses in order; return (session, location that answered)."""
+    """Try each place where the cluster may be; return (session, addresses and token used)."""
     if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"

@@ -97,10 +97,10 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return the values of a key's rows: one, or one per sibling if CRDTs could not be merged.
+    """Return the Dataset values for `key`, one per output row. Normally there is one row.
 
-    `shared` is the number of siblings that are CRDTs. With siblings="list", there is always one
-    row.
+    `shared` counts the siblings that are CRDTs. More than one means that merging them failed, so
+    each sibling gets its own row, unless `read_dataset` was called with siblings="list".
     """
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]

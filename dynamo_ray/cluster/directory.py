@@ -103,7 +103,8 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
 def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
     """Save a setting in CLUSTER.json, on whichever machine has it. Return an error message or "".
 
-    Calls `keep(folder, *args)` locally, then on all Ray nodes, until a call returns True.
+    `folders` are the possible data directories. `keep(folder, *args)` writes the setting; it is
+    called locally, then on all Ray nodes, until a call returns True.
     """
     why = "it is on no Ray node"
     for folder in sorted(folders):

@@ -21,7 +21,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return `stored` with the `follow_machines` value that the cluster will start with."""
+    """Return the saved settings `stored`, with the `follow_machines` value for this startup."""
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
@@ -36,7 +36,7 @@ def publish(stored: StoredCluster) -> None:
 
 
 def change(cluster: str, replace_after_s: float) -> None:
-    """Set how long a running cluster waits to replace a lost machine; 0 ends `follow_machines`."""
+    """Set the wait before a lost machine's nodes are replaced; 0 turns `follow_machines` off."""
     info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)

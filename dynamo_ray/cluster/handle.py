@@ -55,7 +55,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
     @property
     def charter(self) -> ClusterConfig:
-        """The cluster's id, name, settings and first nodes. The same as `config`."""
+        """An alias of `config`: the cluster's id, name, settings and initial nodes."""
         return self.config
 
     @overload

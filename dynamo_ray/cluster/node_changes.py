@@ -259,7 +259,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return how many partitions of `node` may still lack data. `name` is the cluster's name."""
+    """Return how many partitions `node` of the cluster `name` may still have to rebuild."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))

@@ -114,7 +114,10 @@ def _plan(
 
 
 def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
-    """Return member names in restart order. Raises BadRequestError on a release mismatch."""
+    """Return the members to restart, in order: any whose restart was interrupted, then `names`.
+
+    Raises BadRequestError if a member's running or installed release differs from this program's.
+    """
     members = observed.members
     if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
         raise BadRequestError(

@@ -224,7 +224,7 @@ class StartArguments:
         return encryption_mode(self.encrypt) if self.encrypt else before
 
     def redis(self, before: int | None) -> int | None:
-        """Return the Redis port to start with (None for off); `before` is that of the last run."""
+        """Return the Redis port to serve (None: off), by default the last run's port `before`."""
         return before if self.redis_port is None else plain_port(self.redis_port)
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:

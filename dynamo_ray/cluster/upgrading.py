@@ -171,7 +171,7 @@ def execute(
 
 
 class Rollout:
-    """One rolling restart, named `task` in messages. The caller holds the upgrade lock."""
+    """A rolling restart, run under the upgrade lock. `task`, say "upgrade", labels its output."""
 
     def __init__(
         self, cluster: str, timeout_s: float, encrypt: str | None = None, task: str = "upgrade"
@@ -211,7 +211,7 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save the new settings in CLUSTER.json. Called before the first member restarts."""
+        """Save changed settings in CLUSTER.json, before the members in `waiting` restart."""
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 

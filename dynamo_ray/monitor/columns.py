@@ -33,7 +33,7 @@ class Block:
         self.times.append(at)
 
     def put(self, series: Series, numbers: Mapping[ColumnKey, float]) -> None:
-        """Add `numbers` to the latest poll's values of `series`, a (metric, member) pair."""
+        """Record the latest poll's `numbers` for one metric of one member (`series`)."""
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())
         assert isinstance(known, bytearray)
@@ -58,7 +58,7 @@ class Block:
                 columns[place] = _packed(self._padded(column))
 
     def known(self, series: Series) -> bytes:
-        """Return one byte per poll: 1 if the poll has a value for `series` (metric, member)."""
+        """Return a byte per poll: 1 if it recorded `series`, a (metric, member) pair, else 0."""
         known = self._known.get(series, b"")
         return bytes(known) + bytes(len(self.times) - len(known))
 

@@ -37,7 +37,7 @@ class PerProcess(dict[int, T]):
 
 
 def on_fork(reset: Callable[[], object]) -> None:
-    """Register `reset` to run in each forked child, possibly twice. See also `notice`."""
+    """Register the callback `reset` to run in each forked child. It may run twice for one fork."""
     _resets.append(reset)
 
 
@@ -85,7 +85,7 @@ def _name_of(thread: Path) -> str:
 
 
 def _is_log_of_another(worker: Any, pid: int) -> bool:
-    """Detect a fork portably: return whether the Ray worker's log is named after another pid."""
+    """Return whether Ray's log file names show another pid than `pid`, which indicates a fork."""
     try:
         pids = ray_internals.pids_in_log_names(worker)
     except OSError:

@@ -81,7 +81,7 @@ def has_green_locks() -> bool:
 
 
 def original(module: ModuleType, name: str) -> Any:
-    """Return an attribute of a standard module as it was before any patch."""
+    """Return the attribute `name` of `module` as it was before gevent or eventlet patched it."""
     library = _library()
     if library is _Gevent:
         return sys.modules["gevent.monkey"].get_original(module.__name__, name)

@@ -40,7 +40,7 @@ def _ray(module: str = "") -> Any:
 
 
 def has(feature: tuple[int, int]) -> bool:
-    """Return whether the imported Ray is recent enough for a feature."""
+    """Return whether the imported Ray's version is at least `feature`, a (major, minor) pair."""
     return tuple(map(int, re.findall(r"\d+", _ray().__version__)[:2])) >= feature
 
 
@@ -77,7 +77,7 @@ def _falls_back(result: Any, warning: str = "") -> Callable[[Callable[P, T]], Ca
 
 @contextmanager
 def _needed_to(purpose: str) -> Iterator[None]:
-    """Decorate a function to raise BadRequestError if Ray's private API has changed."""
+    """Turn errors from changes in Ray's private API into a BadRequestError naming `purpose`."""
     try:
         yield
     except CHANGED as error:
@@ -121,7 +121,7 @@ def stay_on_loopback(block: ExitStack) -> None:
 
 @_falls_back(None)
 def skip_uv_upload(block: ExitStack) -> None:
-    """Keep Ray under `uv run` from copying the current folder, until `block` ends."""
+    """Keep Ray under `uv run` from uploading the working directory, until `block` is closed."""
     constants = _ray("_private.ray_constants")
     block.enter_context(_replaced(constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
 
@@ -318,7 +318,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Extend Ray's log filter, once, by replacing its skip regex with `pattern(skip_regex)`."""
+    """Make Ray hide more log lines: wrap its regex of skipped lines, once, in class `pattern`."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)

@@ -43,7 +43,10 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return (reachable machines by name, names of draining machines, missing disks' names)."""
+        """Return (reachable machines by name, those that Ray drains, names of unmounted disks).
+
+        `is_in_doubt(machine name)` says whether a machine may be down, and so must be probed.
+        """
         alive = _alive()
         draining = {*draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}
@@ -99,8 +102,8 @@ class Presence:
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines that could host a new storage node. Writes nothing.
 
-    `staying` lists the nodes that remain members. A host with such a node's disk unmounted is left
-    out.
+    `staying` lists the nodes that remain in the ring. A machine is left out if it should have the
+    disk of one of these nodes, but that disk is not mounted.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -121,7 +124,8 @@ def _expected_disks(
 ) -> dict[str, set[str]]:
     """Return {Ray node id: names of the disks that should be mounted on that Ray node}.
 
-    A disk is expected if it is the only one last seen at the Ray node's address or host name.
+    A disk is expected if no other disk of the storage nodes `members` was last used at the Ray
+    node's IP address, or under its host name.
     """
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)
@@ -144,7 +148,7 @@ def _may_hold_data(node: Mapping[str, Any], info: ClusterInfo) -> bool:
 
 
 def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
-    """Return whether Ray's head can connect to each Ray node. Raises UnavailableError."""
+    """Return {Ray node id: whether Ray's head can connect to it}. Raises UnavailableError."""
 
     # Nested functions are pickled by value, so the head needs no particular release.
     def answers(address: tuple[str, int]) -> bool:

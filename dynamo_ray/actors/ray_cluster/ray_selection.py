@@ -53,7 +53,7 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Record the block's `ray.init` options, or raise if already connected with different ones."""
+    """Wrap a `ray.init` call and remember its `options`; raise if connected with other options."""
     if options is IMPLICIT or not options:
         yield
         return
