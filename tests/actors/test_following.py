@@ -222,7 +222,7 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_is_used_only_to_replace_its_own_node(monkeypatch):
+def test_host_with_an_unmounted_disk_is_picked_only_to_replace_the_node_it_hosted(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
     replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]
@@ -232,7 +232,7 @@ def test_host_with_an_unmounted_disk_is_used_only_to_replace_its_own_node(monkey
 
 
 @pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
-def test_host_with_a_reused_name_gets_a_node_only_if_the_old_disk_is_on_another_host(
+def test_host_with_a_reused_name_gets_a_node_only_if_the_namesakes_disk_is_elsewhere(
     monkeypatch, address, is_used
 ):
     ray = SpreadRay(monkeypatch)
@@ -256,7 +256,7 @@ def test_nodes_ignore_the_view_of_a_leader_that_was_paused(monkeypatch, pause_s,
     assert bool(learned) == is_learned
 
 
-def test_empty_disk_on_another_host_is_a_new_machine(monkeypatch):
+def test_new_host_with_an_empty_disk_gets_a_new_storage_node(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("other", "other", "")
     ray.run()

@@ -62,7 +62,9 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
     return Fake(monkeypatch)
 
 
-def test_coordinator_returns_to_its_machine_once_the_node_there_answers(fake: Fake) -> None:
+def test_displaced_coordinator_moves_back_once_its_machines_storage_node_answers(
+    fake: Fake,
+) -> None:
     assert fake.due() == []
     fake.on |= {"c1": "m2", "c3": "m2"}
     fake.silent = {"n1", "n3"}

@@ -137,7 +137,7 @@ def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_machine_stays_available_for_placement_if_both_of_its_ray_nodes_are_unresponsive(
+def test_machine_listed_twice_by_ray_stays_placeable_if_neither_entry_responds(
     play: Any,
 ) -> None:
     play({OLD, NEW})

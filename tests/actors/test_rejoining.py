@@ -67,7 +67,9 @@ ROUNDS = {
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
-def test_views_are_exchanged_until_gossip_can_take_over(monkeypatch, rounds) -> None:
+def test_restarted_node_relays_membership_views_until_gossip_can_take_over(
+    monkeypatch, rounds
+) -> None:
     names, sent = list(rounds[0]), []
     describe = Mock(side_effect=[ConnectionError("the head node is down"), *rounds])
     sleep = Mock(side_effect=[None] * (len(rounds) + 1))  # raises if there is one more round

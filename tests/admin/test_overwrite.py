@@ -435,7 +435,7 @@ def test_restore_dry_run_distinguishes_tombstones_older_and_newer_than_the_backu
     run_scenario(scenario)
 
 
-def test_restored_multi_key_object_expires_no_later_than_its_parts(run_scenario: Any) -> None:
+def test_restored_langgraph_thread_does_not_outlive_its_stored_history(run_scenario: Any) -> None:
     root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
 
     async def scenario(site: Site) -> None:

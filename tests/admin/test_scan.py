@@ -76,7 +76,7 @@ def test_partition_read_includes_hints_and_fails_with_w_nodes_down(tmp_path: Pat
     run(scenario())
 
 
-def test_node_that_may_lack_data_does_not_count_for_a_partition_read(tmp_path: Path) -> None:
+def test_replica_flagged_incomplete_does_not_count_toward_the_scan_quorum(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             client = await cluster.connect()

@@ -191,7 +191,7 @@ class TestRounds:
         assert (again.keys, again.values) == (self.space.keys, self.space.values)
         assert [len(batch) for batch in self.space.batches] == [1000, 1000]
 
-    def test_closed_loop_keeps_calls_in_flight_up_to_its_count(self) -> None:
+    def test_closed_loop_makes_the_given_number_of_calls_at_the_given_concurrency(self) -> None:
         twin = Twin("a")
         put = workloads.call_of(twin, "put", self.space)
         latencies, _ = asyncio.run(workloads.closed_loop(put, 8, 100, seconds=60))
@@ -219,7 +219,7 @@ class TestRounds:
         first, second = asyncio.run(two_passes())
         assert all(first[key] != second[key] for key in first)
 
-    def test_custom_operation_receives_values_in_turn(self) -> None:
+    def test_custom_benchmark_operation_is_called_with_each_generated_value_in_order(self) -> None:
         class Collector(Twin):
             async def collect(self, value: bytes) -> None:
                 self.map[value] = value

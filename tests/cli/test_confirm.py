@@ -51,7 +51,7 @@ main.run()
     ],
     ids=["y", "YES", "what", "n", "enter", "ctrl-d", "ctrl-c"],
 )
-def test_confirmation_prompt_handles_each_answer(
+def test_confirmation_prompt_goes_to_stderr_and_the_answer_sets_the_exit_code(
     kind: str, typed: str, code: int, out: str, said: str
 ) -> None:
     ours, theirs = pty.openpty()

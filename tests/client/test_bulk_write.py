@@ -100,7 +100,9 @@ def test_items_that_fail_as_unavailable_are_retried() -> None:
     assert (tally.objects, tally.retried, tally.refused) == (2, 2, 0)
 
 
-def test_permanent_failures_are_refused_without_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_write_reports_permanently_failed_items_without_retrying_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     client = Recording()
     client.failures[b"k"] = [ValueTooLargeError(1, 2)] * 9
     tally = write_items(client, Item(b"k", b"v"), Refusal("line 2", "no"), Item(b"other", b"v"))

@@ -158,7 +158,7 @@ async def test_error_explains_swapped_value_and_context_arguments(client, raw, k
 
 
 @with_both_clients("exact")
-async def test_exact_waits_and_failed_conditions_have_decoded_values(exact, raw, key):
+async def test_values_from_linearizable_waits_and_condition_errors_are_decoded(exact, raw, key):
     await exact.put(key, ["first"])
     assert (await exact.wait(key, after=0)).value == ["first"]
     with pytest.raises(ConditionFailedError) as caught:
@@ -174,7 +174,7 @@ async def test_exact_waits_and_failed_conditions_have_decoded_values(exact, raw,
 
 
 @with_both_clients()
-async def test_counters_first_seen_and_shared_sets_ignore_the_codec(client, raw, key):
+async def test_codec_is_not_applied_to_counters_deduplication_sets_or_crdt_sets(client, raw, key):
     assert await client.exact.add(key, 2) == 2
     assert await client.exact.first_seen(["a", "a"], name=key) == [True, False]
     if isinstance(client, dynamo_ray.AsyncClient):
@@ -223,7 +223,7 @@ def test_custom_codec_runs_in_the_callers_thread_and_may_be_nondeterministic(blo
     assert not exact.get(key) and threads == {threading.get_ident()}
 
 
-def test_notebook_shows_values(blocking):
+def test_reprs_of_results_and_scans_show_decoded_and_shortened_values(blocking):
     def in_notebook(thing):
         texts = []
         thing._repr_pretty_(SimpleNamespace(text=texts.append), False)

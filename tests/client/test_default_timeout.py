@@ -13,7 +13,7 @@ from tests.support.loopback import Loopback, run
 SETTINGS = settings_from({"times": {"suspect_s": 9.0, "timeout_s": 0.5}})
 
 
-def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path):
+def test_explicit_timeout_equal_to_the_default_still_limits_the_whole_update(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             client = await cluster.connect()
@@ -31,7 +31,7 @@ def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path)
     run(scenario())
 
 
-def test_connected_client_follows_a_changed_default(tmp_path):
+def test_connected_client_adopts_the_clusters_new_default_timeout(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             client = await cluster.connect()

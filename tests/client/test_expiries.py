@@ -96,7 +96,9 @@ def test_update_keeps_expiry_with_members_of_earlier_release(
 @pytest.mark.parametrize(
     ("now_ms", "left"), [(2000, 9000), (10_999, 1), (11_000, 10_000), (900, 10_000), (0, 10_000)]
 )
-def test_implausible_clock_does_not_shorten_remaining_lifetime(now_ms: int, left: int) -> None:
+def test_remaining_ttl_is_not_shortened_by_an_implausible_current_time(
+    now_ms: int, left: int
+) -> None:
     dot = Dot(b"w" * 30, 1)
     version = Version(dot, Kind.VALUE, 1000, 11_000, bytes(16), b"value")
     state = encode(State(Clock({dot.writer: 1}, frozenset()), (version,)))

@@ -147,7 +147,7 @@ def test_endless_iterators_are_refused_as_set_operands_and_as_addresses(client, 
         dynamo_ray.connect(address=endless(), token="")
 
 
-def test_iterator_of_long_items_is_refused_by_its_bytes(client, monkeypatch):
+def test_iterator_argument_is_refused_once_its_items_exceed_the_memory_limit(client, monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 10**7)
     with pytest.raises(BadRequestError, match="the 10 MB of memory"):
         client.get_many(endless(lambda n: f"{n:0100000}"))
@@ -171,7 +171,7 @@ def test_put_many_reads_a_mapping_through_its_items_method(client):
     assert client.get(key).value == b"VALUE"
 
 
-def test_shared_dict_update_reads_a_mapping_with_repeated_keys_like_dict(client):
+def test_shared_dict_update_keeps_the_same_value_of_a_multidict_key_as_builtin_dict(client):
     headers, fields = message_from_string("a: first\na: last\n"), client.shared_dict(fresh())
     fields.update(headers)
     assert fields.read() == dict(headers) == {"a": "first"}
@@ -186,7 +186,9 @@ def test_long_iterator_is_accepted_if_it_fits_in_memory(client):
     assert items.issuperset(repeat(1, many))
 
 
-def test_repeated_keys_count_less_towards_the_memory_limit(monkeypatch):
+def test_iterator_of_mostly_duplicate_keys_fits_a_memory_limit_that_distinct_keys_exceed(
+    monkeypatch,
+):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 20 * 10**6)
     keys = list(map(str, range(100_000)))
     assert list(bounds.read_distinct(iter(keys[:50_000] * 4), bounds.KEY_BYTES)) == keys[:50_000]
@@ -219,7 +221,7 @@ def test_memory_error_while_reading_an_argument_refuses_the_call(client):
         client.get_many(endless(lambda n: bytes(2**60 if n == 50 else n)))
 
 
-def test_value_that_is_enormous_only_when_packed_is_refused(client):
+def test_value_whose_shared_references_serialize_to_a_huge_size_is_refused(client):
     value = ["x" * 100]
     for _ in range(20):
         value = [value, {"again": value}]

@@ -190,7 +190,7 @@ def test_batch_put_sends_each_part_before_preparing_next() -> None:
     run_scenario(scenario)
 
 
-def test_failed_replies_do_not_change_size_estimate() -> None:
+def test_failed_gets_do_not_change_the_estimated_bytes_per_key() -> None:
     async def scenario() -> None:
         session = ScriptedSession(states_of(100_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -204,7 +204,9 @@ def test_failed_replies_do_not_change_size_estimate() -> None:
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
-def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
+def test_batch_gets_still_work_after_misses_decay_the_average_value_size_to_zero(
+    is_exact: bool,
+) -> None:
     """2,000 misses decay the average value size to a subnormal number and then to 0."""
 
     def answer(message: Any) -> Any:

@@ -47,7 +47,7 @@ def longest(siblings: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=["python", "native"][: len(KINDS)])
-def test_found_result_is_same_in_python_and_native_code(kind: Any) -> None:
+def test_result_object_of_a_get_is_the_same_in_python_and_c(kind: Any) -> None:
     for state, value, values in [
         (None, None, ()),
         (state_of(b"value"), b"value", (b"value",)),
@@ -75,7 +75,7 @@ def test_found_result_is_same_in_python_and_native_code(kind: Any) -> None:
 @pytest.mark.parametrize(
     "is_native", [False, True][: len(KINDS)], ids=["python", "native"][: len(KINDS)]
 )
-def test_written_result_is_same_in_python_and_native_code(
+def test_result_object_of_a_put_is_the_same_in_python_and_c(
     is_native: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not is_native:

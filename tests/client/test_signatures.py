@@ -111,7 +111,7 @@ def use(client: Client) -> None:
 
 
 @pytest.mark.extended
-def test_mypy_knows_parameters_and_results(tmp_path: Path) -> None:
+def test_mypy_infers_parameter_and_return_types_of_client_methods(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     found = subprocess.run(

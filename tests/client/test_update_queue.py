@@ -130,7 +130,7 @@ def test_new_update_does_not_overtake_a_waiting_one() -> None:
     run_scenario(scenario)
 
 
-def test_update_gets_a_lock_that_was_released_just_before_it_queued() -> None:
+def test_update_gets_the_per_key_lock_if_the_holder_releases_just_before_it_queues() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         following = UpdateLock(turns, b"hot")

@@ -354,7 +354,7 @@ def test_start_tolerates_some_missing_machines_but_not_all() -> None:
             absent_nodes(known, there, "ray")
 
 
-def test_single_machine_cluster_is_refused_on_several_machines() -> None:
+def test_cluster_created_on_one_machine_refuses_to_start_on_several() -> None:
     """A cluster created on one machine cannot start on several, since its data could be on any."""
     known = placed(arguments().config("carts"), View())
     assert absent_nodes(known, [], "ray") == absent_nodes(known, THREE[:1], "ray") == []

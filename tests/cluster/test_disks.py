@@ -141,7 +141,7 @@ def test_refused_start_writes_no_machine_name_to_any_disk(
     assert not hosts.files()
 
 
-def test_start_writes_name_files_only_to_used_disks_and_removes_them_on_failure(
+def test_start_labels_only_the_disks_it_uses_and_removes_the_labels_on_failure(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:

@@ -157,7 +157,7 @@ def test_spread_option_is_fixed_at_creation(tmp_path: Path) -> None:
         replace(arguments(2), spread=True).config("c")
 
 
-def test_short_status_has_only_the_membership_rows_that_the_caller_lacks() -> None:
+def test_brief_node_status_omits_membership_entries_that_the_requester_already_has() -> None:
     ids = [i.to_bytes(8) for i in range(256)]
     records = [MemberRecord(one * 2, 1, one, NODE_ROLE, one.hex(), "h", 1) for one in ids]
     known = View(slots={i: Slot(1, ids[i % 256]) for i in range(6144)}).with_records(records)

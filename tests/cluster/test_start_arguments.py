@@ -171,7 +171,7 @@ def test_leaving_the_with_block_does_not_stop_a_stopped_cluster_again(
 
 
 @pytest.mark.parametrize("left", [[], ["n1"]])
-def test_interrupted_start_is_recorded_while_its_nodes_run(
+def test_interrupted_start_is_recorded_as_unfinished_only_if_it_left_nodes_running(
     monkeypatch: pytest.MonkeyPatch, left: list[str]
 ) -> None:
     """If an interrupted start leaves nodes running, it is recorded so that `stop` can find them."""

@@ -173,7 +173,7 @@ def test_deepest_value_that_can_be_written_can_be_read() -> None:
 
 
 @pytest.mark.parametrize("name", ["utf8", "json", "msgpack", "arrow", "cloudpickle"])
-def test_formats_are_not_mistaken_for_each_other(name: str) -> None:
+def test_objects_codec_and_other_codecs_refuse_each_others_bytes(name: str) -> None:
     value = TABLE if name == "arrow" else "some longer text"
     with pytest.raises(ValueError, match=r'codec\("objects"\): the value has another format'):
         decode(codec(name).encode(value))

@@ -93,7 +93,9 @@ async def test_bad_item_fails_only_its_caller(cluster, client):
 
 
 @on_cluster()
-async def test_changes_with_other_quorums_or_lifetimes_are_not_combined(cluster, client):
+async def test_set_additions_with_different_quorums_or_ttls_are_not_batched_together(
+    cluster, client
+):
     await cluster.kill_node("n1")
     cart, careful = client.shared_set("cart"), client.with_options(w=3).shared_set("cart")
     found = await outcomes(cart.add(1), cart.add(2), careful.add(3))
@@ -126,7 +128,9 @@ async def test_change_that_is_cancelled_while_it_waits_is_not_made(cluster, clie
 
 @pytest.mark.extended
 @on_cluster()
-async def test_batch_goes_on_until_its_last_caller_is_cancelled(cluster, client, monkeypatch):
+async def test_combined_write_is_cancelled_only_when_all_its_callers_are_cancelled(
+    cluster, client, monkeypatch
+):
     delay(monkeypatch, "put", 1)
     for cancelled, expected in ((1, {0, 1, 2}), (2, {0})):
         cart = client.shared_set(f"cart {cancelled}")

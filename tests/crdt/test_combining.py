@@ -87,7 +87,7 @@ def test_batches_finishing_in_any_order_act_like_the_changes_in_arrival_order(ch
     assert held == in_order and not schedule
 
 
-def test_additions_overtake_removals_of_other_items_but_not_of_the_same():
+def test_queued_set_addition_waits_only_for_earlier_removals_of_the_same_item():
     schedule = Schedule(max_bytes=100)
     changes = [discard("a"), add("b"), add("c"), discard("x"), add("d"), add("x"), add("e")]
     assert [schedule.add(one) for one in changes] == [True, True] + [False] * 5
@@ -130,7 +130,7 @@ def test_cancelling_a_queued_change_does_not_scan_the_whole_queue(order, removal
 
 
 @pytest.mark.parametrize("blocked", [0, 500, 999])
-def test_cancelling_a_queued_change_does_not_rescan_the_items_of_a_blocked_change(blocked):
+def test_cancelling_a_queued_change_does_not_rehash_the_items_of_other_queued_changes(blocked):
     hashes = 0
 
     class Counted(int):

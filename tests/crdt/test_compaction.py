@@ -50,11 +50,11 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_entry_ids_come_from_the_puts_own_dot_and_not_from_a_duplicate_marker(written, dot):
+def test_crdt_ids_use_the_dot_of_their_put_not_a_dot_that_marks_a_duplicate_put(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_add_reserves_entry_ids_again_if_the_retried_reservation_returns_no_dot(copies):
+def test_set_add_requests_a_new_dot_if_its_retried_request_for_one_returns_none(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -82,7 +82,7 @@ def test_removed_item_stays_removed_although_two_nodes_applied_its_addition(
     assert copies.shows(2) == set()
 
 
-def test_entries_get_one_id_even_if_two_nodes_applied_the_put_that_reserves_ids(copies, either_way):
+def test_set_item_is_stored_once_even_if_two_nodes_gave_its_addition_a_dot(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.mint(call.request, 0)
     call.answer(copies.mint(call.request, 1, again=True)[0])
@@ -94,7 +94,9 @@ def test_entries_get_one_id_even_if_two_nodes_applied_the_put_that_reserves_ids(
 # ---- reservations stay unseen
 
 
-def test_addition_survives_a_compaction_between_reserving_its_ids_and_writing(copies, either_way):
+def test_set_add_survives_a_compaction_between_getting_its_dot_and_writing_its_item(
+    copies, either_way
+):
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
     compact_at(copies, 0)
@@ -102,7 +104,7 @@ def test_addition_survives_a_compaction_between_reserving_its_ids_and_writing(co
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_addition_survives_a_compaction_on_a_replica_that_has_a_duplicate_of_its_id_reservation(
+def test_set_add_survives_compaction_on_a_replica_that_gave_it_a_second_dot(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -116,7 +118,9 @@ def test_addition_survives_a_compaction_on_a_replica_that_has_a_duplicate_of_its
     assert copies.shows(1, 2) == {"milk"}
 
 
-def test_addition_survives_clock_pruning_between_reserving_its_ids_and_writing(copies, either_way):
+def test_set_add_survives_clock_pruning_between_getting_its_dot_and_writing_its_item(
+    copies, either_way
+):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
@@ -131,7 +135,7 @@ def test_addition_survives_clock_pruning_between_reserving_its_ids_and_writing(c
     assert copies.shows(1) == {"milk"}
 
 
-def test_compaction_keeps_one_range_of_seen_ids_per_writer(copies, either_way):
+def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies, either_way):
     for item in range(20):
         copies.run(copies.set.add(item))
         copies.run(copies.set.discard(item))
@@ -140,7 +144,7 @@ def test_compaction_keeps_one_range_of_seen_ids_per_writer(copies, either_way):
     assert len(part.seen) == 1
 
 
-def test_unused_entry_ids_are_tracked_until_their_writer_is_pruned_from_the_vector_clock(copies):
+def test_ids_of_abandoned_additions_are_kept_until_their_writer_leaves_the_vector_clock(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -180,7 +184,7 @@ def pruned_with_an_item(copies):
     return writer
 
 
-def test_entries_stay_when_their_writer_is_pruned_from_the_clock(copies):
+def test_set_items_stay_when_the_node_that_wrote_them_is_pruned_from_the_vector_clock(copies):
     pruned_with_an_item(copies)
     compact_at(copies, 0)
     assert copies.shows(0) == {"milk"}
@@ -215,7 +219,7 @@ def test_removed_item_stays_removed_although_its_writer_was_pruned_from_the_vect
     assert writer not in copies.value(0).parts
 
 
-def test_compaction_keeps_a_removal_that_arrived_before_the_pruned_writers_addition(copies):
+def test_compaction_keeps_a_removal_that_overtook_its_addition_despite_clock_pruning(copies):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
@@ -233,7 +237,7 @@ def test_compaction_keeps_a_removal_that_arrived_before_the_pruned_writers_addit
     assert copies.shows(1) == {"milk"} and copies.shows(0, 1) == set()
 
 
-def test_value_does_not_grow_with_restarts_if_the_clock_is_pruned(copies):
+def test_crdt_metadata_does_not_grow_with_node_restarts_if_the_vector_clock_is_pruned(copies):
     copies.run(copies.set.add("kept"))
     for restarts in range(60):
         node = restarts % 3
@@ -318,7 +322,7 @@ def test_removal_covers_duplicate_additions_that_compaction_would_drop(copies, e
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_dropping_duplicates_keeps_the_addition_that_came_after_a_removal(copies, restarts):
+def test_compaction_of_repeated_additions_keeps_an_item_added_again_after_removal(copies, restarts):
     items = range(300)
     for _ in range(3):
         copies.run(copies.set.update(items))
@@ -333,7 +337,7 @@ def test_dropping_duplicates_keeps_the_addition_that_came_after_a_removal(copies
 
 
 @pytest.mark.parametrize(("early", "late"), [(0, 1), (1, 0)])
-def test_dropping_duplicates_keeps_the_newest_addition_of_each_node(copies, early, late):
+def test_compaction_of_repeated_additions_of_an_item_keeps_the_newest_per_node(copies, early, late):
     items = range(300)
     for _ in range(3):
         copies.run(copies.set.update(items), early)

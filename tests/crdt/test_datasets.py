@@ -116,7 +116,9 @@ def test_unreadable_value_is_passed_through_and_can_be_copied(cluster, client, b
     assert set(client.get(f"copied/{bad}").values) == set(stored)
 
 
-def test_resolver_gets_crdt_siblings_merged_into_one_beside_a_plain_sibling(cluster, client):
+def test_resolver_gets_all_crdt_siblings_as_one_value_and_a_non_crdt_sibling_separately(
+    cluster, client
+):
     client.put("mixed", b"plain")
     client.shared_set("mixed").add("a")
     client.shared_set("mixed").add("b")

@@ -26,7 +26,7 @@ def test_item_that_both_sides_removed_does_not_come_back(copies, either_way):
         assert copies.shows(*order) == set()
 
 
-def test_removed_field_keeps_only_the_items_that_were_added_meanwhile(copies, either_way):
+def test_removal_of_a_nested_set_keeps_only_concurrently_added_items(copies, either_way):
     """riak_dt 92 and PR 93: a removed field came back with its old items."""
     copies.run(copies.dict.set("tags").update(["old", "older"]))
     copies.converge()

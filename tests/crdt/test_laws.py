@@ -98,7 +98,7 @@ def test_merging_deltas_matches_merging_full_states_and_a_python_set(rngs):
         assert merge(changes) == whole and set(whole.entries()) == plain
 
 
-def test_decoding_returns_what_was_encoded(rngs):
+def test_crdt_state_round_trips_through_its_encoding(rngs):
     for rng in rngs:
         value = any_value(rng)
         in_clock = frozenset(writer for writer in value.parts if rng.random() < 0.5)
@@ -113,7 +113,7 @@ def test_stored_form_is_the_documented_one():
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_id_reservation_decodes_as_an_empty_state_but_has_a_distinct_encoding(kind):
+def test_header_only_crdt_decodes_as_empty_but_differs_from_an_encoded_empty_crdt(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 

@@ -12,7 +12,9 @@ from tests.crdt.test_requests import on_cluster
 
 
 @on_cluster()
-async def test_repeated_removal_succeeds_only_once_w_nodes_have_it(cluster, client):
+async def test_retried_set_removal_fails_without_a_write_quorum_although_one_node_applied_it(
+    cluster, client
+):
     await client.with_options(w=3).shared_set("cart").add("milk")
     await cluster.kill_node("n2")
     await cluster.kill_node("n3")
@@ -41,14 +43,14 @@ def test_repeated_remove_raises_key_error(copies, either_way):
         copies.run(copies.set.remove("milk"))
 
 
-def test_removal_without_a_match_writes_nothing_to_a_large_value(copies):
+def test_discard_of_an_absent_item_writes_nothing_to_a_large_set(copies):
     copies.run(copies.set.update(range(5000)))
     before = copies.states[0]
     copies.run(copies.set.discard("absent"))
     assert copies.states[0] == before
 
 
-def test_removal_without_a_match_succeeds_if_its_compaction_is_too_large(copies):
+def test_discard_of_an_absent_item_succeeds_even_if_the_compacted_set_is_too_large(copies):
     copies.run(copies.set.add("milk"))
     call = Call(copies.set.discard("absent"))
     copies.step(call, 0)

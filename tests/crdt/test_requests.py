@@ -135,7 +135,9 @@ LARGE = "x" * 2 * policy.SMALL_BYTES
 
 @pytest.mark.extended
 @on_cluster()
-async def test_one_of_twenty_adding_clients_compacts_a_large_set(cluster, client, monkeypatch):
+async def test_twenty_clients_adding_to_a_large_set_never_compact_it_concurrently(
+    cluster, client, monkeypatch
+):
     await client.shared_set("set").add(LARGE)
     compactions = slow_compactions(
         monkeypatch, 3
@@ -147,7 +149,9 @@ async def test_one_of_twenty_adding_clients_compacts_a_large_set(cluster, client
 
 @pytest.mark.extended
 @on_cluster()
-async def test_one_of_twenty_removing_clients_compacts_a_large_set(cluster, client, monkeypatch):
+async def test_twenty_clients_removing_from_a_large_set_never_compact_it_concurrently(
+    cluster, client, monkeypatch
+):
     await client.shared_set("set").update([LARGE, *range(160)])
     compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_set("set").discard(n), 8)
@@ -157,7 +161,9 @@ async def test_one_of_twenty_removing_clients_compacts_a_large_set(cluster, clie
 
 @pytest.mark.extended
 @on_cluster()
-async def test_one_of_twenty_assigning_clients_compacts_a_large_dict(cluster, client, monkeypatch):
+async def test_twenty_clients_updating_a_large_dict_never_compact_it_concurrently(
+    cluster, client, monkeypatch
+):
     await client.shared_dict("dict").update(large=LARGE)
     compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_dict("dict").update({str(n): n}), 8)
@@ -177,7 +183,9 @@ async def expiries_s(client, key):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_twenty_clients_share_the_compactions_that_renew_a_ttl(cluster, client, monkeypatch):
+async def test_twenty_clients_changing_a_set_renew_its_ttl_with_few_compactions(
+    cluster, client, monkeypatch
+):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
     await asyncio.sleep(2)
     compactions = slow_compactions(monkeypatch, 0.1)
@@ -210,7 +218,7 @@ async def test_concurrent_removals_by_twenty_clients_preserve_the_sets_ttl(
 
 @pytest.mark.extended
 @on_cluster()
-async def test_change_waiting_for_a_ttl_renewal_survives_a_concurrent_clear_without_undoing_it(
+async def test_set_add_that_renews_the_ttl_and_a_concurrent_clear_both_take_effect(
     cluster, client, monkeypatch
 ):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
@@ -242,7 +250,7 @@ async def test_addition_renews_a_sets_ttl_promptly_after_another_client_died_whi
 
 
 @on_cluster()
-async def test_change_does_not_rely_on_another_clients_unconfirmed_compaction(
+async def test_set_add_renews_the_ttl_itself_if_a_concurrent_compaction_sets_a_shorter_one(
     cluster, client, monkeypatch
 ):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
@@ -389,7 +397,7 @@ async def test_timeout_while_reserving_entry_ids_is_reported_as_not_applied(clus
 
 
 @on_cluster()
-async def test_addition_whose_compaction_may_be_applied_is_not_reported_as_failed(
+async def test_set_add_reports_an_unknown_outcome_if_its_compacting_write_times_out(
     cluster, client, monkeypatch
 ):
     async def refuse(*_, **__):
@@ -406,7 +414,7 @@ async def test_addition_whose_compaction_may_be_applied_is_not_reported_as_faile
 
 
 @on_cluster()
-async def test_async_values_have_no_truth_value(cluster, client):
+async def test_bool_of_an_async_crdt_handle_raises_type_error(cluster, client):
     with pytest.raises(TypeError, match="await a read"):
         bool(client.shared_flag("flag"))
 

@@ -163,7 +163,7 @@ def test_shared_values_are_accepted_as_arguments(client, key):
     assert not one
 
 
-def test_lookups_of_impossible_items_find_nothing(client, key):
+def test_crdt_treats_items_of_unsupported_types_as_absent(client, key):
     cart, user = client.shared_set(key), client.shared_dict(key + "2")
     cart.add("a")
     cart.discard(1.5)
@@ -259,7 +259,7 @@ def test_put_repairs_a_plain_key_to_which_a_set_item_was_added_by_mistake(client
     assert client.get(key).values == (b"plain",)
 
 
-def test_oversized_addition_leaves_nothing_behind(client, key):
+def test_set_add_of_an_oversized_item_fails_without_creating_the_key(client, key):
     with pytest.raises(dynamo_ray.ValueTooLargeError, match="so large a collection"):
         client.shared_set(key).add("x" * 2**20)
     assert not client.get(key).found
@@ -286,14 +286,14 @@ def test_plain_write_to_a_shared_value_is_refused_with_advice(client, connect, k
     assert cart == {"milk"}
 
 
-def test_key_is_plain_again_after_delete_key(client, connect, key):
+def test_key_accepts_an_ordinary_put_after_its_crdt_is_deleted(client, connect, key):
     client.shared_set(key).add("milk")
     connect().shared_set(key).delete_key()
     client.put(key, b"plain")
     assert client.get(key).value == b"plain"
 
 
-def test_client_remembers_a_bounded_number_of_opened_keys(monkeypatch):
+def test_client_remembers_only_the_most_recent_keys_that_it_opened_as_crdts(monkeypatch):
     monkeypatch.setattr(guard, "MAX_KEYS", 2)
     opened = guard.OpenedKeys()
     for key in (b"a", b"b", b"a", b"c"):

@@ -77,7 +77,7 @@ def test_invalid_keys_are_refused_before_any_is_added(keys):
         first_seen.prepare_call(keys, "default", None)
 
 
-def test_calls_with_the_same_id_get_the_same_answer(tmp_path):
+def test_first_seen_calls_with_the_same_call_id_report_the_same_keys_as_new(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["a"])
         other = (await cluster.connect()).exact
@@ -88,7 +88,7 @@ def test_calls_with_the_same_id_get_the_same_answer(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_large_call_is_split_and_all_clients_use_one_coordinator(tmp_path):
+def test_large_first_seen_call_is_split_and_one_coordinator_serves_all_clients_of_a_set(tmp_path):
     async def scenario(cluster, exact):
         assert all(await exact.first_seen(range(0, 600, 2)))
         for _ in range(3):
@@ -112,7 +112,9 @@ def test_keys_stay_seen_after_all_members_were_killed(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["times out", "is cancelled"])
-def test_repetition_of_a_failed_call_gets_the_keys_that_it_added(tmp_path, monkeypatch, how):
+def test_retry_of_a_failed_call_reports_the_keys_that_the_failed_call_added_as_new(
+    tmp_path, monkeypatch, how
+):
     async def lose_the_reply(*arguments):
         await ask_channel(*arguments)
         await asyncio.sleep(0.2)
@@ -290,7 +292,7 @@ def test_slow_forget_seen_does_not_delete_a_set_that_was_recreated_meanwhile(tmp
     on_cluster(tmp_path, scenario)
 
 
-def test_set_that_is_written_back_from_a_copy_is_not_served_from_the_cache(tmp_path):
+def test_deduplication_set_restored_from_a_copy_is_not_served_from_a_stale_cache(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["a"])
         copy = {key: found.value async for key, found in exact.scan("dynamo-ray:")}
@@ -352,7 +354,7 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_retries_of_identical_failed_calls_each_reuse_a_different_caller_id():
+def test_each_retry_resumes_a_different_one_of_several_identical_failed_calls():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 

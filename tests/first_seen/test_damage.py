@@ -87,7 +87,7 @@ def test_loss_of_several_stored_keys_is_reported_until_forget_seen_is_called(tmp
     on_cluster(tmp_path, scenario)
 
 
-def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_path):
+def test_lost_log_segment_is_reported_even_by_a_coordinator_with_a_stale_cache(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["x"])
         outdated = {
@@ -103,7 +103,7 @@ def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_no_key_is_reported_as_new_before_the_stored_checksum_covers_it(tmp_path):
+def test_first_seen_returns_only_after_the_checksum_of_the_extended_log_is_stored(tmp_path):
     async def scenario(cluster, exact):
         async def entry(key):
             await exact.first_seen([key])

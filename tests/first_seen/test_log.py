@@ -206,7 +206,7 @@ def test_full_set_refuses_new_keys_and_still_answers_for_known_ones(monkeypatch)
     assert ask(machine, stored, b"b", [1]) == [0]
 
 
-def test_queue_of_requests_is_bounded():
+def test_request_to_add_keys_gets_a_busy_reply_if_the_queue_is_full():
     machine = SeenLog(2**20)
     refused = [machine.on_add_keys(n, entry(b"a", [n]), 1) for n in range(log.MAX_WAITING + 1)]
     assert not any(refused[:-1]) and refused[-1] == [Reply(log.MAX_WAITING, log.BUSY)]

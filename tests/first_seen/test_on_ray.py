@@ -70,7 +70,9 @@ def test_dataset_loses_no_row_if_a_worker_dies_after_adding_its_key(cluster, tmp
     assert sorted(row["url"] for row in unique) == sorted(f"/{n}" for n in range(70))
 
 
-def test_warning_about_undetectable_retries_goes_only_to_subtasks_and_async_actors(cluster, capfd):
+def test_first_seen_warns_in_nested_tasks_and_async_actors_but_not_in_top_level_tasks(
+    cluster, capfd
+):
     def warnings_of(client):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -116,7 +118,7 @@ def test_call_from_a_subprocess_of_a_task_sends_a_warning_to_the_driver(cluster,
     await_output(capfd, "was started by a Ray task")
 
 
-def test_forked_workers_together_see_each_key_as_new_once_per_task_attempt(
+def test_each_key_is_new_to_one_forked_child_of_a_task_and_new_again_on_task_retry(
     cluster, tmp_path, capfd
 ):
     @ray.remote(max_calls=1, max_retries=1, num_cpus=0)

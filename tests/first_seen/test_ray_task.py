@@ -44,7 +44,7 @@ def caller_in(monkeypatch):
         yield caller
 
 
-def test_task_counts_as_rerun_only_with_a_later_attempt_or_another_worker_in_the_same_session(
+def test_rerun_of_a_task_is_detected_by_attempt_number_or_worker_within_one_ray_session(
     caller_in,
 ):
     first = caller_in()

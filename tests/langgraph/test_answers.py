@@ -44,7 +44,7 @@ async def answered_by_another_run(saver, graph, message=None):
 @pytest.mark.parametrize("second", ["A", "B"], ids=["same answer", "other answer"])
 @pytest.mark.parametrize("is_nested", [False, True], ids=["node", "subgraph"])
 @pytest.mark.parametrize("is_addressed", [False, True], ids=["latest", "by checkpoint id"])
-def test_resuming_by_id_does_not_pass_another_runs_answer_to_the_next_interrupt(
+def test_resume_by_id_of_an_answered_interrupt_fails_and_leaves_the_next_one_unanswered(
     in_virtual_time, second, is_nested, is_addressed
 ):
     async def scenario(saver):
@@ -75,7 +75,7 @@ def test_run_with_exit_durability_never_uses_another_runs_resume_value(in_virtua
 
 
 @pytest.mark.parametrize("is_replaced", [False, True], ids=["finished", "replaced by id"])
-def test_unfinished_answer_to_a_later_interrupt_can_be_continued_or_replaced(
+def test_stored_resume_value_of_an_unfinished_run_can_be_reused_or_replaced(
     in_virtual_time, is_replaced
 ):
     async def scenario(saver):
@@ -90,7 +90,7 @@ def test_unfinished_answer_to_a_later_interrupt_can_be_continued_or_replaced(
 
 @pytest.mark.parametrize("pid", [os.getpid(), 0], ids=["same process", "other process"])
 @pytest.mark.parametrize("later_s", [0, 10])
-def test_answer_to_an_interrupt_stays_in_use_while_its_node_runs_a_subgraph(
+def test_second_resume_value_is_refused_while_the_resumed_graph_node_is_still_running(
     in_virtual_time, monkeypatch, pid, later_s
 ):
     async def scenario(saver):
@@ -217,7 +217,7 @@ def test_runs_that_share_a_run_control_do_not_see_each_others_subgraph_state(in_
     in_virtual_time(scenario)
 
 
-def test_nested_graph_does_not_join_another_run_with_the_same_control_object(in_virtual_time):
+def test_runs_on_one_thread_conflict_even_if_they_share_a_run_control_object(in_virtual_time):
     async def scenario(saver):
         async def wait(state):
             await asyncio.sleep(2)
@@ -249,7 +249,7 @@ def test_turn_lock_excludes_other_runs_even_after_the_threads_data_has_expired(i
     in_virtual_time(scenario, ttl_s=1)
 
 
-def test_misuse_of_saver_turn_is_explained(in_virtual_time):
+def test_turn_lock_raises_a_clear_error_if_nested_or_given_a_config_as_thread_id(in_virtual_time):
     async def scenario(saver):
         with pytest.raises(BadRequestError, match="pass the config's thread_id"):
             saver.turn(on())

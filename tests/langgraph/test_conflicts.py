@@ -91,7 +91,7 @@ def test_exactly_one_of_several_concurrent_async_runs_on_a_thread_succeeds(kind,
     asyncio.run(scenario())
 
 
-def test_run_is_refused_once_another_has_taken_over(saver):
+def test_run_fails_and_stores_no_more_once_another_run_has_written_to_its_thread(saver):
     def stall(state):
         chain(twin(saver), "b", "c").invoke({"log": []}, on())
         return {"log": ["loser"]}
@@ -113,7 +113,7 @@ def test_run_does_not_bring_back_a_thread_that_was_deleted(saver):
 
 
 @pytest.mark.parametrize("as_node", [None, "__copy__"])
-def test_update_of_a_state_that_has_changed_is_refused(saver, as_node):
+def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_node):
     graph = chain(saver, "a")
     graph.invoke({"log": []}, on())
     late = after_first_read(twin(saver), lambda: graph.invoke({"log": []}, on()))
@@ -194,7 +194,7 @@ def test_run_resuming_an_interrupt_is_refused_once_another_run_has_taken_over(sa
 
 
 @pytest.mark.parametrize("again", [None, Command(resume=("yes", 1))], ids=["None", "same answer"])
-def test_next_run_finishes_an_interrupt_whose_resuming_run_died(saver, again):
+def test_next_run_uses_the_resume_value_stored_by_a_run_that_died(saver, again):
     graph = chain(saver, ask)
     graph.invoke({"log": []}, on())
     null_task = str(uuid.UUID(int=0))
@@ -248,7 +248,7 @@ def test_run_can_put_writes_to_a_checkpoint_that_it_found_by_listing(saver):
     assert saver.get_tuple(on(checkpoint_ns="sub")).pending_writes == [("task", "x", 1)]
 
 
-def test_writes_wait_for_their_checkpoint_so_that_a_failed_run_leaves_none(saver):
+def test_task_writes_are_stored_after_their_checkpoint_so_a_failed_run_leaves_none(saver):
     """With the default durability, nodes finish while earlier checkpoints are still being put."""
     ran = threading.Event()
 

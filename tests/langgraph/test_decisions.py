@@ -77,7 +77,7 @@ def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_acquiring_a_thread_cancels_a_pending_rewrite_and_keeps_its_ttl():
+def test_run_that_acquires_a_thread_cancels_a_history_rewrite_and_keeps_the_threads_ttl():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -121,7 +121,7 @@ def test_append_stores_large_values_separately_and_limits_the_commit_size():
     assert 1 < len(many.entries) < 40
 
 
-def test_moving_old_entries_to_pages_loses_none_and_keeps_the_latest_checkpoint_inline():
+def test_paging_out_thread_history_loses_nothing_and_skips_the_latest_checkpoint():
     body = bytes(5000)
     drafts = [checkpoint(name, body=body) for name in "cab"] + [writes("b"), writes("a")]
     head = grown(EMPTY, *drafts, checkpoint("z", None, "sub", body), writes("z", body, "sub"))
@@ -178,7 +178,7 @@ def test_prune_keeps_the_latest_checkpoint_of_each_namespace_with_its_writes():
     assert garbage.latest_only(log) == log[2:]
 
 
-def test_prune_hides_ancestors_back_to_the_snapshot_of_each_delta_channel():
+def test_prune_keeps_but_hides_the_ancestors_needed_to_rebuild_delta_channels():
     seeds = {"x": BlobRef(1, 0, 1), "other": BlobRef(1, 1, 1)}
     log = numbered(
         checkpoint("a"),

@@ -366,7 +366,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
-def test_graph_invoked_in_a_python_thread_joins_the_run_only_with_the_nodes_context(saver):
+def test_graph_invoked_in_a_thread_pool_conflicts_with_its_caller_without_copy_context(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:
@@ -380,7 +380,7 @@ def test_graph_invoked_in_a_python_thread_joins_the_run_only_with_the_nodes_cont
         run(Context)
 
 
-def test_task_may_invoke_another_graph_after_its_caller_has_returned(compare):
+def test_langgraph_task_may_invoke_a_graph_after_the_node_that_started_it_returned(compare):
     async def program(saver):
         @task
         async def ask():
@@ -399,7 +399,7 @@ def test_task_may_invoke_another_graph_after_its_caller_has_returned(compare):
     compare(program)
 
 
-def test_node_may_invoke_another_graph_in_a_stream_resumed_in_new_contexts(saver):
+def test_nested_invoke_works_if_each_stream_step_runs_in_a_new_contextvars_context(saver):
     def node(state):
         return chain(saver, "helper").invoke({"log": []}, on())
 
@@ -420,7 +420,7 @@ def test_synchronous_task_may_invoke_another_graph_with_its_own_thread_id(saver)
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_graph_that_outlives_its_calling_graph_node_counts_as_a_separate_run(
+def test_background_graph_that_outlives_the_node_that_invoked_it_is_a_separate_run(
     in_virtual_time, durability
 ):
     async def scenario(saver):
@@ -443,7 +443,7 @@ def test_graph_that_outlives_its_calling_graph_node_counts_as_a_separate_run(
     in_virtual_time(scenario)
 
 
-def test_update_that_outlives_its_node_does_not_overwrite_later_steps(in_virtual_time):
+def test_late_put_from_a_background_task_does_not_overwrite_later_checkpoints(in_virtual_time):
     async def scenario(saver):
         async def update_slowly():
             old = await saver.aget_tuple(on())

@@ -59,7 +59,9 @@ async def write_pages(saver, count):
     return [await step(saver, text=bytes(6000), n=n) for n in range(3 * count)]
 
 
-def test_reading_recent_checkpoints_does_not_list_all_pages(in_virtual_time, monkeypatch):
+def test_reading_recent_checkpoints_does_not_list_the_keys_of_the_whole_history(
+    in_virtual_time, monkeypatch
+):
     monkeypatch.setattr(page_listing, "FIRST_KEYS", 3)
     listed = []
 
@@ -95,7 +97,9 @@ def test_checkpoint_from_a_fast_clock_is_found_by_id_among_older_history(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("missing", [0, 2, 3, -1])
-def test_missing_page_is_noticed_in_any_part_of_a_listing(in_virtual_time, monkeypatch, missing):
+def test_listing_checkpoints_raises_if_any_stored_page_of_history_is_missing(
+    in_virtual_time, monkeypatch, missing
+):
     monkeypatch.setattr(page_listing, "FIRST_KEYS", 3)
 
     async def scenario(saver):

@@ -225,7 +225,7 @@ def test_put_that_was_cancelled_does_not_overwrite_the_next(with_store):
     with_store(scenario)
 
 
-def test_batch_reads_first_and_keeps_the_last_write_and_the_creation_time(with_store):
+def test_batch_runs_gets_before_puts_applies_the_last_put_and_keeps_created_at(with_store):
     async def scenario(store):
         await store.aput(("a",), "k", {"v": 1})
         await asyncio.sleep(1)
@@ -318,7 +318,7 @@ def test_unsupported_store_operations_are_rejected(with_store):
     with_store(scenario)
 
 
-def test_long_key_stays_whole_if_the_cluster_allows_it_as_in_earlier_releases(tmp_path):
+def test_long_item_key_is_stored_unshortened_if_it_fits_the_clusters_key_limit(tmp_path):
     settings = dataclasses.replace(ONE_NODE["settings"], limits=Limits(key_bytes=4096))
     key = "k" * 2000
     whole = f"langgraph/item/a/!{key}".encode()

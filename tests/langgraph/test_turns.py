@@ -144,7 +144,7 @@ def test_turn_lock_stays_held_if_its_lease_outlasts_an_outage(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_lock_holder_whose_clock_stood_still_is_fenced_off(in_virtual_time):
+def test_lock_holder_cannot_write_after_its_lease_expired_unnoticed(in_virtual_time):
     async def scenario(saver):
         async with saver.turn("t", ttl_s=600) as turn:
             await saver._connection.client.exact.delete("langgraph/turn/t")  # as if it had expired
@@ -177,7 +177,7 @@ def test_caller_paused_while_taking_the_lock_does_not_displace_the_next_holder(i
     in_virtual_time(scenario)
 
 
-def test_turn_lock_leaves_no_key_if_unused_cancelled_or_the_thread_is_deleted(in_virtual_time):
+def test_turn_lock_leaves_no_stored_key_for_an_empty_or_deleted_thread(in_virtual_time):
     async def scenario(saver):
         async with saver.turn("t"):
             waiter = elsewhere(take(saver, wait_s=60))

@@ -146,7 +146,7 @@ def test_slow_pipeline_is_answered_and_lets_ping_through(capped, name):
     assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
 
 
-def test_transaction_over_its_cpu_limit_says_whether_it_had_an_effect(tmp_path):
+def test_transaction_over_its_cpu_limit_reports_either_no_effect_or_an_unknown_outcome(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, ticks = await cluster.redis(), count()
@@ -217,7 +217,7 @@ def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
 
 
 @pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
-def test_shared_time_limit_is_reset_only_after_all_connections_were_read(tmp_path, are_new):
+def test_cpu_budget_of_all_connections_resets_only_after_each_has_been_read(tmp_path, are_new):
     async def scenario():
         async with serving(tmp_path) as cluster:
             for _ in range(200):

@@ -216,7 +216,7 @@ def test_fast_path_accepts_only_input_made_of_complete_get_commands():
     assert not any(map(keys_of_gets, odd + cut))
 
 
-def test_fast_path_get_respects_multi_reply_skip_and_partly_received_commands(tmp_path):
+def test_get_bypasses_the_fast_path_in_multi_after_reply_skip_and_inside_another_command(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, get = await cluster.redis(), request("GET", "a")

@@ -80,7 +80,7 @@ CHANGES = {
 
 
 @pytest.mark.extended
-def test_watch_aborts_exactly_if_the_key_has_changed(tmp_path):
+def test_exec_aborts_if_and_only_if_the_watched_key_has_changed(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             mine, other = await cluster.redis(), await cluster.redis("c2")

@@ -111,7 +111,7 @@ def test_batched_incrs_fall_back_to_atomic_adds_after_a_conflict():
     assert operations(*driver.asks()) == [(Kind.ADD, b"1", IF_INTEGER, 0)] * 10
 
 
-def test_delete_that_depends_on_the_value_is_conditional():
+def test_delex_ifeq_deletes_only_the_version_that_it_read():
     driver = Driver()
     driver.add("DELEX a IFEQ mine")
     driver.answer(*driver.asks(), (Outcome.DONE, 8, b"mine"))
@@ -158,7 +158,7 @@ def test_write_is_not_retried_after_a_final_failure(code, error):
 @pytest.mark.parametrize(
     "line, code", [("INCR a", Code.OVERLOADED), ("INCR a", Code.EXPIRED), ("GET a", Code.UNKNOWN)]
 )
-def test_operation_without_effect_is_retried_until_the_deadline(line, code):
+def test_command_refused_before_taking_effect_is_retried_until_its_deadline(line, code):
     driver, ids = Driver(), []
     job = driver.add(line)
     while driver.replies(job) is None:
@@ -198,7 +198,7 @@ def test_unexpected_exception_fails_only_its_own_command_and_without_effect():
     assert operations(write)[0][1] == b"vy" and driver.code(broken) == "ERR"
 
 
-def test_atomic_operation_refused_for_an_existing_key_falls_back_to_a_read():
+def test_expire_refused_by_an_older_node_falls_back_to_read_and_conditional_write():
     driver = Driver()
     driver.add("EXPIRE a 5")
     driver.answer(*driver.asks(), (Outcome.REFUSED, 3, b"v"))  # a node of an earlier release
@@ -231,7 +231,7 @@ def test_write_batch_waits_briefly_for_recently_answered_clients_to_write_again(
     assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
 
 
-def test_clock_skew_correction_for_one_key_survives_a_smaller_skew_at_another_key():
+def test_operation_id_timestamps_keep_the_largest_clock_skew_correction_seen():
     driver, times = Driver(), []
     for key, ahead_ms in (("a", 3_600_000), ("b", 100_000)):
         driver.add(f"INCR {key}")
@@ -246,7 +246,7 @@ def test_clock_skew_correction_for_one_key_survives_a_smaller_skew_at_another_ke
     assert WALL_MS + 3_600_000 < times[0] <= times[1]
 
 
-def test_operation_ids_follow_a_system_clock_that_is_set_back():
+def test_operation_ids_use_the_new_time_and_stay_unique_if_the_clock_is_set_back():
     driver = Driver()
     driver.add("SET a 1")
     (ahead,) = driver.scheduler.advance(0.0, WALL_MS + 3_600_000)

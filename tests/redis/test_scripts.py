@@ -110,7 +110,7 @@ def test_commands_of_a_script_take_no_round_trip(evaluate, monkeypatch):
 
 
 @pytest.mark.parametrize("length", [1, 101])
-def test_json_is_the_same_for_short_and_long_values(evaluate, length):
+def test_cjson_encode_escapes_every_byte_correctly_in_short_and_long_strings(evaluate, length):
     text = bytes(range(256))[::-1]
     source = f"local t = {{}} for i = 0, 255 do t[256 - i] = string.char(i):rep({length}) end"
     reply = evaluate(f"{source} return cjson.encode(t)")
@@ -138,7 +138,7 @@ def test_unresponsive_lua_process_is_replaced(evaluate, monkeypatch):
     assert evaluate("return 3") == 3
 
 
-def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
+def test_error_of_a_script_killed_from_outside_names_the_signal(evaluate, monkeypatch, caplog):
     assert evaluate("return 1") == 1
     server = workers._idle[-1]
     monkeypatch.setattr(runner, "MAX_SCRIPT_S", 30)
@@ -217,7 +217,7 @@ def test_time_in_a_script_follows_the_coordinators_clock(evaluate, monkeypatch):
     assert int(evaluate("return redis.call('time')[1]")) < 86_400
 
 
-def test_metamethods_of_a_reply_do_not_run(evaluate):
+def test_metamethods_of_a_table_returned_by_a_lua_script_do_not_run(evaluate):
     assert evaluate("return setmetatable({7}, {__index = function() while true do end end})") == [7]
 
 

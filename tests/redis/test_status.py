@@ -35,7 +35,7 @@ def test_status_has_one_url_per_machine_and_no_warning_for_standby_coordinators(
         ([coordinator(), with_redis("c2")], "different Redis ports (c1: off; c2: 6379)"),
     ],
 )
-def test_each_problem_is_reported_once(pool, problem) -> None:
+def test_status_lists_each_redis_port_problem_once(pool, problem) -> None:
     [found] = redis_status(pool).problems
     assert problem in found
 

@@ -190,7 +190,7 @@ def test_blocks_of_a_dataset_may_have_different_schemas(
         [ArrowTensorArray.from_numpy(CUBE.reshape(1, n, -1)) for n in (3, 4)],
     ],
 )
-def test_column_types_that_json_cannot_tell_apart_need_the_objects_codec(
+def test_column_with_conflicting_types_across_blocks_needs_the_objects_codec(
     store: Store, one: Any, other: Any
 ) -> None:
     blocks = pa.table({"id": [1], "x": one}), pa.table({"id": [2], "x": other})

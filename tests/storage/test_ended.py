@@ -68,7 +68,7 @@ def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> N
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_sync_marker_is_void_after_the_next_incarnation() -> None:
+def test_log_marked_as_synced_after_a_kill_is_not_trusted_after_a_second_kill() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -76,7 +76,7 @@ def test_sync_marker_is_void_after_the_next_incarnation() -> None:
     assert looked_at(on_another_machine(disk.killed()), boot_id="boot 3").doubted == EVERY
 
 
-def test_sync_marker_is_not_written_if_another_run_has_begun() -> None:
+def test_killed_nodes_log_is_not_marked_as_synced_if_the_node_has_run_again() -> None:
     disk = killed()
     synced = sync_log(disk)
     started(disk).append([record(50)])
@@ -119,7 +119,7 @@ def test_empty_directory_gets_no_sync_marker() -> None:
     assert not disk.exists(ENDED)
 
 
-def test_sync_marker_is_not_trusted_if_the_killed_process_never_saved_an_incarnation() -> None:
+def test_fsync_after_a_kill_does_not_clear_the_incomplete_flag_of_a_log_on_a_full_disk() -> None:
     """A node finds a torn log on a full disk and is killed. The log must stay doubted."""
     disk = on_another_machine(killed())
     disk.room = 0

@@ -220,7 +220,7 @@ def test_link_pipe_or_folder_in_place_of_a_file_is_never_followed(
 
 
 @pytest.mark.parametrize("name", ["IDENTITY", "LOCK"])
-def test_a_link_instead_of_identity_or_lock_is_refused(
+def test_symlink_in_place_of_the_identity_or_lock_file_is_refused(
     node: Path, outside: Path, name: str
 ) -> None:
     (node / name).unlink()

@@ -396,7 +396,7 @@ def test_release_log_keeps_records_appended_after_the_snapshot() -> None:
     assert held(found) == replayed(record(n) for n in range(9)) and found.complete
 
 
-def test_records_are_refused_before_there_is_an_incarnation() -> None:
+def test_append_is_refused_until_the_node_has_saved_a_new_incarnation_id() -> None:
     store, _ = recovered(MemoryDisk())
     with pytest.raises(AppendFailedError):
         store.append([Record(0, b"k", b"s", b"")])

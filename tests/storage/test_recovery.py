@@ -135,7 +135,7 @@ def test_hints_are_recovered_and_removed_with_their_copies() -> None:
     assert looked_at(written()).hints == {}
 
 
-def test_recovery_reports_replaced_states_in_order() -> None:
+def test_recovery_passes_old_and_new_state_of_each_overwrite_to_its_callback_in_order() -> None:
     disk = written()
     reports: list[tuple[bytes, bytes, bytes | None]] = []
     Store.open(disk, opening()).recover(

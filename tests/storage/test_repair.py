@@ -126,7 +126,7 @@ def is_whole(piece: Frame | Gap) -> bool:
     return isinstance(piece, Frame) and piece.payload is not None
 
 
-def test_sample_directory_has_old_log_segments_that_yield_overwritten_states() -> None:
+def test_repair_fixture_is_undamaged_and_its_log_contains_overwritten_values() -> None:
     assert len(SEGMENTS) == 4
     assert examine(DISK, opening()).damages == []
     found, replaced = recover_copy(DISK)
@@ -216,7 +216,7 @@ def test_repair_on_a_full_disk_fails_without_data_loss() -> None:
     assert examine(disk, opening()).damages == []
 
 
-def test_repair_refuses_damaged_identity_and_directory_in_use() -> None:
+def test_repair_is_refused_if_the_identity_file_is_damaged_or_the_directory_is_locked() -> None:
     with pytest.raises(DamagedIdentityError):
         repair(flip_bit("IDENTITY", 40))
     busy = DISK.killed()
@@ -300,7 +300,7 @@ def test_malformed_hints_quarantine_their_partition() -> None:
     assert written_by_a_node(30).key not in held(found) and found.quarantined == set(place)
 
 
-def test_repair_preserves_tombstones_and_forgotten_keys() -> None:
+def test_repair_preserves_tombstones_and_does_not_bring_back_dropped_keys() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([GOOD, HINTED])

@@ -203,7 +203,7 @@ def test_failed_fsync_of_a_snapshot_aborts_only_the_snapshot() -> None:
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
 
 
-def test_a_failed_append_makes_the_snapshot_void() -> None:
+def test_failed_log_append_aborts_the_snapshot_in_progress() -> None:
     # Memory is updated before the log, so the snapshot may contain a write that was rolled back
     # (rule persist-first).
     disk = with_snapshot()
@@ -220,7 +220,7 @@ def test_a_failed_append_makes_the_snapshot_void() -> None:
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
 
 
-def test_append_without_an_incarnation_voids_the_snapshot() -> None:
+def test_append_refused_for_an_unsaved_incarnation_id_aborts_the_snapshot_in_progress() -> None:
     disk = with_snapshot()
     disk.room = 0
     store, _ = recovered(disk)
@@ -450,7 +450,7 @@ def _content(stored: bytes) -> dict[str, object]:
 # ---- Arrow files from other writers
 
 
-def test_the_fast_path_takes_a_file_only_if_it_holds_what_its_manifest_says() -> None:
+def test_c_snapshot_parser_rejects_a_file_with_the_wrong_partition_or_row_count() -> None:
     rows = [one for one in RECORDS if one.partition == RECORDS[0].partition and not one.hints]
     content = arrow_file([snapshots._batch(columns_of(rows))])
     whole = {one.key: one.state for one in rows}

@@ -152,7 +152,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_reports_overwritten_states_from_log_segments_older_than_the_snapshot() -> None:
+def test_recovery_callback_gets_overwrites_logged_before_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -192,7 +192,7 @@ def test_recovery_reports_each_overwrite_once_even_if_the_snapshot_has_later_wri
     assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
-def test_recovery_reports_an_overwrite_that_is_in_the_snapshot_but_lost_from_the_log() -> None:
+def test_recovery_callback_gets_an_overwrite_that_is_in_the_snapshot_but_not_the_log() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -254,7 +254,7 @@ def test_damaged_log_covered_by_a_snapshot_restores_no_old_state() -> None:
         ("memory", "boot 2", True, True),
     ],
 )
-def test_log_is_complete_depending_on_durability_boot_and_clean_stop(
+def test_durability_level_reboot_and_clean_stop_decide_if_a_log_counts_as_complete(
     durability: str, boot: str, is_closed: bool, complete: bool
 ) -> None:
     disk = MemoryDisk()
@@ -267,7 +267,7 @@ def test_log_is_complete_depending_on_durability_boot_and_clean_stop(
     assert held(found) == replayed([record(0)])
 
 
-def test_need_to_rebuild_survives_restarts_without_a_reboot() -> None:
+def test_partitions_flagged_incomplete_after_a_reboot_stay_flagged_until_rebuilt() -> None:
     # The second start in boot 2 sees its own boot id and an intact log, but must still doubt it.
     disk = MemoryDisk()
     started(disk).append([record(0)])
@@ -282,7 +282,7 @@ def test_need_to_rebuild_survives_restarts_without_a_reboot() -> None:
     assert looked_at(disk.killed(), boot_id="boot 2").complete
 
 
-def test_need_to_rebuild_survives_a_clean_stop() -> None:
+def test_partitions_flagged_incomplete_stay_flagged_after_a_clean_stop() -> None:
     disk = MemoryDisk()
     started(disk).append([record(0)])
     disk = disk.killed()

@@ -14,7 +14,7 @@ from tests.storage.stores import OWNER, opening
 FIXTURES = Path(__file__).parent / "deltas"
 
 
-def test_stored_log_with_deltas_is_recovered(tmp_path: Path) -> None:
+def test_golden_log_file_with_incremental_records_is_recovered(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES, tmp_path / "n1")
     log = (tmp_path / "n1/log-0000000000000001.dynr").read_bytes()
     assert any(one.kind == DELTAS for one in scan(log, OWNER.seed, 1) if isinstance(one, Frame))

@@ -32,7 +32,7 @@ VALUE = {
 TABLE = pa.table({"n": [1, None], "s": ["a", "b"]})
 
 
-def test_values_keep_their_bytes() -> None:
+def test_objects_codec_reads_and_reproduces_its_golden_file() -> None:
     stored = (SAMPLES / "values").read_bytes()
     assert repr(codec("objects").decode(stored)) == repr(VALUE)
     assert codec("objects").encode(VALUE) == stored

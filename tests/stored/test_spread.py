@@ -33,11 +33,13 @@ def test_saving_the_redis_port_preserves_the_other_stored_settings(folder: Path)
     assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
 
 
-def test_stored_disk_name_is_not_overwritten_by_a_new_name(folder: Path) -> None:
+def test_disk_that_already_has_a_name_file_is_not_renamed(folder: Path) -> None:
     assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
-def test_stored_cluster_leaves_the_machine_of_a_removed_node_without_a_node(folder: Path) -> None:
+def test_golden_cluster_file_marks_the_machine_of_a_removed_node_to_stay_empty(
+    folder: Path,
+) -> None:
     stored = read_stored(folder)
     assert stored
     placement = stored.placement([""], do_here)
@@ -61,7 +63,7 @@ def test_missing_spread_setting_is_inferred_from_the_disk_or_named_in_an_error(
         absent_nodes(stored.placement([""], do_here), [], "")
 
 
-def test_interrupted_deletion_stays_readable() -> None:
+def test_golden_file_of_a_partly_deleted_cluster_is_readable() -> None:
     stored = read_stored(Path(__file__).parent / "spread_deleting")
     assert stored and [*stored.deleting.values()] == [None, ["n2"], ["n3"]]
 

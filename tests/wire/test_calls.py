@@ -15,7 +15,7 @@ def add(calls: PendingCalls, deadline: float | None = None) -> tuple[int, bool]:
     return calls.last, deadline is not None and calls.limit(calls.last, deadline)
 
 
-def test_only_the_earliest_deadline_needs_a_new_timer() -> None:
+def test_new_call_needs_a_timer_only_if_its_deadline_is_the_earliest() -> None:
     calls = PendingCalls(-1)
     assert [add(calls, at)[1] for at in (5.0, 6.0, 4.0, 5.5)] == [True, False, True, False]
     assert calls.next_deadline() == 4.0

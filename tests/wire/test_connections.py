@@ -486,7 +486,7 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         assert pair.far.remote_ms == 1_001_500, "a ping carries the sender's time"
 
 
-def test_late_pong_makes_request_expiries_earlier_not_later(
+def test_late_pong_never_extends_a_deadline_converted_to_the_remote_clock(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     """A pong that arrives a minute late makes the estimate of the remote time too low."""

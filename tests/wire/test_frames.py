@@ -259,7 +259,9 @@ def test_reader_limited_to_one_frame_leaves_the_rest_unread() -> None:
     assert reader.feed(b"") == []
 
 
-def test_packer_is_replaced_after_a_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_msgpack_packer_is_not_reused_after_a_large_message(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(frames, "packed", lambda fields: None)
     before = frames._packer
     pack([1, 1, b"x" * 100])

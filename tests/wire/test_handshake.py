@@ -341,7 +341,7 @@ def test_handshake_messages_out_of_order_are_refused() -> None:
         assert code(one) is RefusalCode.MALFORMED
 
 
-def test_server_identity_is_sent_only_after_the_proof() -> None:
+def test_server_sends_its_identity_only_after_the_client_has_authenticated() -> None:
     sent = exchange(near(), far())
     for secret in (IDENTITY.cluster_id, IDENTITY.server_id, IDENTITY.incarnation):
         assert secret not in pack(sent[CHALLENGE])

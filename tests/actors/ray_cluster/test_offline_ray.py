@@ -267,7 +267,7 @@ def test_benchmark_of_an_earlier_release_starts_ray_offline(tmp_path: Path) -> N
     assert output_of(program, old) == "local _skip\n"
 
 
-def test_benchmark_applies_the_settings_before_it_imports_ray(tmp_path: Path) -> None:
+def test_benchmark_disables_ray_usage_stats_before_it_imports_ray(tmp_path: Path) -> None:
     (tmp_path / "ray.py").write_text(
         "import os; print(os.environ.get('RAY_USAGE_STATS_ENABLED'), flush=True); os._exit(0)"
     )
@@ -279,7 +279,7 @@ def test_benchmark_applies_the_settings_before_it_imports_ray(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_earlier_release_cannot_start_ray_without_the_offline_wrapper(
+def test_earlier_release_under_test_may_start_ray_only_by_the_offline_command(
     is_offline: bool, tmp_path: Path
 ) -> None:
     old = sources("", tmp_path / "old")

@@ -81,7 +81,7 @@ def test_load_reports_removed_type_wrappers_also_if_only_one_field_is_stored(
 
 
 @pytest.mark.parametrize("key", ["email", "EMAIL"])
-def test_mongodb_documents_keep_type_wrappers_if_their_key_field_has_none(
+def test_mongodb_extended_json_is_stored_unchanged_if_the_key_field_is_plain_json(
     tmp_path: Path, key: str
 ) -> None:
     text = json.dumps(
@@ -93,7 +93,7 @@ def test_mongodb_documents_keep_type_wrappers_if_their_key_field_has_none(
 
 
 @pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
-def test_row_is_refused_if_the_key_option_is_a_field_name_in_only_some_rows(
+def test_key_option_with_a_dot_or_comma_must_be_a_literal_field_name_in_all_rows_or_none(
     tmp_path: Path, key: str, other: Any
 ) -> None:
     for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):

@@ -180,7 +180,7 @@ def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random
     assert setup.server.coordinator._limit.in_progress == 0
 
 
-def test_event_loop_takes_back_the_embedded_coordinator_of_an_idle_client(setup):
+def test_idle_blocking_client_hands_its_socket_io_back_to_the_event_loop(setup):
     wait(lambda: setup.inner.background.loop._waits.on_wait is None)
     assert not setup.requests.sender or not setup.requests.sender.has_socket
 

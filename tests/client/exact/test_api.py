@@ -100,7 +100,7 @@ def test_concurrent_additions_share_requests_with_distinct_ids() -> None:
     run_scenario(owned, scenario)
 
 
-def test_expired_operation_id_is_replaced_by_newer_one() -> None:
+def test_write_refused_for_too_old_an_operation_id_is_retried_with_a_newer_id() -> None:
     """The client's system clock lags, so the owners reject its first operation id as too old."""
     ahead_ms = 1 << 60
     for call in (lambda exact: exact.add("n"), lambda exact: exact.add_many({"n": 1})):
@@ -114,7 +114,7 @@ def test_expired_operation_id_is_replaced_by_newer_one() -> None:
         assert times[0] < ahead_ms < times[1] and len(times) == 2
 
 
-def test_write_with_expired_ids_is_retried_only_a_few_times() -> None:
+def test_write_times_out_after_a_few_refusals_for_too_old_an_operation_id() -> None:
     owned = RegisterSession(failing(Code.EXPIRED, 100))
 
     async def scenario(exact: AsyncExactKeys) -> None:
@@ -259,7 +259,7 @@ def test_write_whose_result_was_too_long_to_send_may_have_been_applied() -> None
 
 
 @pytest.mark.parametrize("code", [code for code in Code if not may_retry(code, True) and code])
-def test_write_is_not_repeated_if_the_shared_retry_rule_forbids_it(code: Code) -> None:
+def test_write_is_sent_only_once_if_its_failure_code_is_not_retryable(code: Code) -> None:
     owned = RegisterSession(failing(code, 1))
 
     async def scenario(exact: AsyncExactKeys) -> None:

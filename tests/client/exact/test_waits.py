@@ -234,7 +234,9 @@ async def all_slots_move(cluster):
         all_slots_move,
     ],
 )
-def test_wait_stops_sending_reads_after_a_fault_and_still_notices_the_next_write(tmp_path, fault):
+def test_wait_for_a_change_stops_polling_after_a_fault_and_still_sees_the_next_write(
+    tmp_path, fault
+):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact, after=(await writer.put("k", b"old")).version)
@@ -271,7 +273,7 @@ def test_change_between_the_read_and_the_watch_is_not_missed(tmp_path):
     run(scenario())
 
 
-def test_poll_through_ray_does_not_occupy_a_thread_of_the_actor(tmp_path):
+def test_long_poll_sent_as_a_ray_actor_call_is_answered_at_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, _, _):
             poll, replies = ClientPoll(bytes(16), 1, True, [b"k"], [0]), []
@@ -371,7 +373,7 @@ def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
     run(scenario())
 
 
-def test_close_ends_only_the_waits_of_that_client_and_does_not_wait(tmp_path):
+def test_closing_a_client_promptly_ends_its_key_watches_but_not_other_clients_watches(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, _, writer):
             one, other = [(await cluster.connect())._share() for _ in range(2)]

@@ -189,7 +189,7 @@ def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
     run_scenario(scenario)
 
 
-def test_operation_with_default_timeout_stays_queued_while_replies_arrive() -> None:
+def test_default_timeout_does_not_expire_a_queued_operation_while_other_replies_arrive() -> None:
     """With the default timeout, an operation's time starts only when it is sent."""
 
     async def scenario() -> None:
@@ -240,7 +240,7 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
 
 
 @pytest.mark.extended
-def test_permanently_slow_event_loop_still_refuses_operation() -> None:
+def test_queued_operation_fails_as_overloaded_even_if_the_event_loop_always_lags() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1)
         await line.fill()

@@ -157,7 +157,7 @@ def test_default_timeout_grows_while_replies_are_slow() -> None:
     run(scenario())
 
 
-def test_unanswered_puts_all_fail_soon() -> None:
+def test_puts_to_a_hung_cluster_all_fail_as_timed_out_or_overloaded_within_seconds() -> None:
     async def scenario() -> None:
         session = Slow(pace=1e6)
         session.hangs = True
@@ -187,7 +187,7 @@ def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
     run(scenario())
 
 
-def test_client_of_other_event_loop_is_refused_and_sends_nothing() -> None:
+def test_client_used_from_another_event_loop_raises_and_sends_nothing() -> None:
     sent = Slow(pace=1e6)
     made: list[AsyncClient] = []
 

@@ -67,7 +67,7 @@ async def together(calls):
 
 
 @pytest.mark.extended
-def test_client_has_four_connections_except_while_it_is_busy(monkeypatch):
+def test_client_connects_to_more_than_four_coordinators_only_while_busy(monkeypatch):
     monkeypatch.setattr(locality, "KEEP_S", 0.5)
     few = {("coordinator", "z0"): 2, ("coordinator", "z1"): 1, ("coordinator", "z2"): 1}
     with cluster_of(12) as cluster:

@@ -328,7 +328,7 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
 
 @needs_fast_path
 @ways
-def test_callers_answered_in_one_batch_have_their_next_operations_batched_too(
+def test_concurrent_put_loops_keep_sharing_one_request_per_round(
     is_fast: bool,
 ) -> None:
     async def scenario() -> None:
@@ -348,7 +348,7 @@ def test_callers_answered_in_one_batch_have_their_next_operations_batched_too(
 
 
 @needs_fast_path
-def test_client_of_other_event_loop_is_refused() -> None:
+def test_fast_path_put_from_another_event_loop_raises_and_sends_nothing() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
 
@@ -505,7 +505,7 @@ def test_connected_coordinators_take_turns_as_first_choice() -> None:
 
 
 @needs_fast_path
-def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
+def test_fast_path_keeps_an_operation_pending_if_resolving_its_future_raises() -> None:
 
     def fail() -> None:
         raise MemoryError

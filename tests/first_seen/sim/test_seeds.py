@@ -38,12 +38,14 @@ def test_simulator_detects_a_coordinator_that_ignores_a_conflicting_log_append(m
     ],
 )
 @pytest.mark.parametrize("damaged", [False, True])
-def test_checkers_accept_only_valid_answers_to_two_consecutive_calls(first, second, wrong, damaged):
+def test_history_checkers_flag_wrong_results_of_two_first_seen_calls_on_one_key(
+    first, second, wrong, damaged
+):
     batches = [Batch("a", [7], 1, 2, first), Batch("b", [7], 3, 4, second)]
     assert [one.checker for one in check_first_seen(batches, [], damaged) if not one.ok] == wrong
 
 
-def test_only_a_damaged_set_may_leave_a_call_without_an_answer():
+def test_checker_accepts_an_unanswered_call_only_if_the_deduplication_set_is_damaged():
     batches = [Batch("a", [7], 1), Batch("b", [7], 3, 4, [[False]])]
     assert all(one.ok for one in check_first_seen(batches, [], True))
     assert not all(one.ok for one in check_first_seen(batches, [], False))

@@ -123,7 +123,9 @@ def test_upgrade_and_redis_port_reach_every_machine(carts: Machines) -> None:
     assert all(f"{host.address}:6380" in output for host in carts.storage.values())
 
 
-def test_node_follows_its_disk_and_never_starts_on_an_empty_one(carts: Machines) -> None:
+def test_node_starts_on_the_machine_its_disk_moved_to_and_never_on_an_empty_disk(
+    carts: Machines,
+) -> None:
     old, new = carts.hosts["m3"], carts.others["m4"]
     store(carts, "stop carts --yes")
     new.crash()

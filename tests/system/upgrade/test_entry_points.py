@@ -52,7 +52,9 @@ def test_functions_that_other_releases_call_keep_their_names(module: str) -> Non
     assert {*CALLED_BY_NAME[module].split()} <= {*dir(import_module(f"dynamo_ray.{module}"))}
 
 
-def test_earlier_node_can_start_its_watchdog_by_the_old_module_name(tmp_path: Path) -> None:
+def test_log_sync_watchdog_starts_under_the_module_name_that_older_releases_use(
+    tmp_path: Path,
+) -> None:
     command = [sys.executable, "-S", "-m", "dynamo_ray.server.log_sync_watchdog", "data", "LOCK"]
     environment = release(sources(None, tmp_path / "new"))
     (tmp_path / "input").write_bytes(b"closed")

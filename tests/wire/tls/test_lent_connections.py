@@ -180,7 +180,7 @@ class TestBlockingClient:
         assert setup.client.put("key", b"value").context == b"context"
         assert len(one.asked) == 1
 
-    def test_read_buffer_has_room_for_a_tls_record_begun_in_an_earlier_read(self, setup):
+    def test_large_reply_is_read_intact_if_a_tls_record_spans_two_socket_reads(self, setup):
         one, context, size = setup.coordinator, os.urandom(60_000), ciphers.RECORD_BYTES
 
         def answer(message):
@@ -224,7 +224,7 @@ class TestCallerThreads:
         caller_io.test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts
     )
 
-    def test_results_are_right_while_the_loop_takes_sockets_back_from_callers(
+    def test_blocking_calls_stay_correct_while_the_event_loop_reclaims_their_socket(
         self, setup, monkeypatch
     ):
         monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
