@@ -25,8 +25,8 @@ def option(
 ) -> Any:
     """Declare a Typer option. If `empty` is true, the option accepts an empty string.
 
-    Scripts pass "" for an unset variable, so allow it only where it cannot make the command modify
-    something that the user did not name.
+    An unset shell variable expands to "", and an empty prefix, for example, matches every key. Set
+    `empty` only where "" cannot make the command modify something that the user did not name.
     """
     info: Any = typer.Option(default, *names, help=help, **settings)
     info.may_be_empty = empty

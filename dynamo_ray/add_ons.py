@@ -52,7 +52,7 @@ AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.IT
 
 
 def kind_of(key: bytes) -> KeyKind | None:
-    """Return which kind of add-on key `key` is, judging by its name, or None for a user's key."""
+    """Classify an internal key of LangGraph, Redis or `first_seen` by name; None for other keys."""
     if key.startswith(PREFIX):
         if key.startswith(ID_PREFIX):
             return KeyKind.SET_ID
@@ -83,7 +83,7 @@ def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
 
 
 def is_value_of(kind: KeyKind, value: bytes) -> bool:
-    """Return whether `value` has the format that LangGraph stores in keys of this `kind`."""
+    """Return whether `value` looks like what the LangGraph add-on writes to this `kind` of key."""
     if kind is KeyKind.HEAD:
         return _is_head(value)
     if kind is KeyKind.TURN:
@@ -95,7 +95,7 @@ def is_value_of(kind: KeyKind, value: bytes) -> bool:
 
 
 def _is_head(value: bytes) -> bool:
-    """Return whether `value` begins like the msgpack record in a LangGraph thread's main key."""
+    """Return whether `value` begins like the msgpack record that describes a LangGraph thread."""
     if len(value) < 6 or value[0] != 0x92 or value[2:4] != b"\xdc\x00":
         return False
     start = 6 + _LENGTH_BYTES.get(value[5], 0)
@@ -108,7 +108,10 @@ def _is_hex(text: bytes, digits: int) -> bool:
 
 
 def composite_of_root(key: bytes) -> bytes | None:
-    """Return the id of the LangGraph thread, item or `first_seen` set rooted at `key`, or None."""
+    """Return the id of the multi-key object whose main key (the one read first) is `key`, or None.
+
+    Such an object is a LangGraph thread or store item, or a deduplication set of `first_seen`.
+    """
     kind = kind_of(key)
     if kind is KeyKind.SET_ID:
         return set_of_log(logs_of(key.removeprefix(ID_PREFIX)))
@@ -118,7 +121,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the LangGraph thread, item or `first_seen` set owning data `key`, if any."""
+    """Return the id of the multi-key object (e.g. LangGraph thread) with data in `key`, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -129,14 +132,14 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether an add-on rewrites an object's main key `root` whenever it adds a data key.
+    """Return whether a multi-key object's main key `root` is rewritten when a data key is added.
 
-    True for LangGraph's threads and items. False for a `first_seen` set, where the version of the
-    main key only validates the coordinators' caches.
+    True for LangGraph's threads and store items. False for a deduplication set of `first_seen`,
+    where the main key's version only tells coordinators whether their cached copy is valid.
     """
     return not root.startswith(ID_PREFIX)
 
 
 def is_thread_or_set(key: bytes) -> bool:
-    """Return whether `key` is the main key of a LangGraph thread or of a `first_seen` set."""
+    """Return whether `key` is the main key of a stored LangGraph thread or deduplication set."""
     return key.startswith(ID_PREFIX) or composite_of_root(key) == key

@@ -73,7 +73,7 @@ class Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
 
         Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
-        no match for a column, or several. A key that matches no name is split at its commas.
+        no match for a column, or several. `--key a,b` means two columns unless one is named "a,b".
         """
         names = [*names, *(name for name in self.partition if name not in names)]
         keys: list[str] = []
@@ -99,7 +99,7 @@ class UnknownColumnError(UsageError):
 
 
 def is_name(wanted: str, names: Sequence[str]) -> bool:
-    """Return whether the user's `wanted` names a column, and is not a path (a.b) or list (a,b)."""
+    """Return whether `wanted`, the text of --key or --value, matches one of the column `names`."""
     return f"{wanted}_base64" in names or bool(_matches(wanted, names))
 
 
@@ -157,7 +157,7 @@ class Converter:
     def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> BulkInput:
         """Convert an input row to the key-value Item that `load` should write.
 
-        Returns a Refusal if the row is invalid, or Omitted if its value has already expired.
+        Returns a Refusal (an error report) for an invalid row, or Omitted for an expired one.
         `where` locates the row in error messages. `text` is the row's original JSON, if any.
         """
         columns = self.columns

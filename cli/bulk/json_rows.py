@@ -196,7 +196,10 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error message if an option like `--key a.b` names a field in only some rows."""
+        """Return an error message if an option is ambiguous between `row` and earlier rows, or "".
+
+        `--key a.b` means the field "a.b" in a row that has one, and a nested field in other rows.
+        """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
             if self._are_names.setdefault(wanted, found) != found:
@@ -210,8 +213,8 @@ class JsonSource(TextSource):
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
         """Return the row without DynamoDB's or MongoDB's type wrappers, and a notice for the user.
 
-        A row keeps its wrappers if --key names one, as in `id.S`. For compatibility, so does a
-        MongoDB document whose key is a single field without a wrapper.
+        Wrappers, such as {"S": "text"}, are kept if --key refers to one, as in `id.S`. For
+        compatibility, they are also kept in a MongoDB document keyed by one unwrapped field.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:

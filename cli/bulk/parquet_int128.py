@@ -1,8 +1,8 @@
-"""Opens Parquet files with the 128-bit integers of Polars, whose stored schema pyarrow rejects.
+"""Lets pyarrow open Parquet files in which Polars has stored 128-bit integers.
 
-Polars writes them as 16 bytes, and declares their type only in the Arrow schema in the file's
-footer. In a copy of the footer, that type is changed to 64 bits. pyarrow then ignores the
-declaration, because it does not fit the column, and returns the bytes.
+Polars writes each as 16 bytes, and declares int128, which pyarrow rejects, only in the Arrow schema
+in the file's footer. This module changes the type to int64 in a copy of the footer. pyarrow then
+ignores the declared type, which does not fit the column, and returns the bytes.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ def _slot(message: bytearray, table: int, number: int) -> int:
 
 
 def _fields(message: bytearray, slot: int) -> Iterator[int]:
-    """Yield the byte offset of each Arrow field in the vector at `slot`, and of its children."""
+    """Yield the byte offsets of fields, including nested ones, in a serialized Arrow schema.
+
+    `slot` is the position in the FlatBuffer `message` of the pointer to a list of fields, or 0.
+    """
     if slot:
         vector = _target(message, slot)
         for index in range(struct.unpack_from("<I", message, vector)[0]):

@@ -167,9 +167,9 @@ class ParquetSource(Source):
                 yield dict(zip(names, row, strict=True))
 
     def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
-        """Yield pairs: a batch of rows, and its INT96 timestamps read again in milliseconds.
+        """Yield pairs: a batch of rows, and its INT96 (96-bit) timestamps reread in milliseconds.
 
-        No single unit holds both the range and the precision of INT96 in 64 bits.
+        Both are needed: 64-bit nanoseconds can overflow, and milliseconds lose precision.
         """
         batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
         if not self._int96:
@@ -190,7 +190,7 @@ class ParquetSource(Source):
 def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
     """Return the Arrow schema in Parquet metadata, or None unless it has the columns `names`.
 
-    The schema is read here because pyarrow applies only part of it.
+    pyarrow's own Parquet reader restores only part of this stored schema.
     """
     with suppress(*CORRUPT):
         schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))

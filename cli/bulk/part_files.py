@@ -51,9 +51,9 @@ OTHER_HEADER = (
 
 
 class PartsSource(Source):
-    """Reads a folder of part files as one table, in a stable order, adding the partition columns.
+    """Reads a folder's files as one table, in a stable order. A subfolder `a=1` adds a column `a`.
 
-    An unreadable file is reported as a Refusal, and the other files are still read.
+    An unreadable file is reported as an error, and the other files are still read.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ def _is_part(name: PurePosixPath) -> bool:
 
 
 def _missing_parts(manifest: Path, name: PurePosixPath) -> Iterator[Refusal]:
-    """Yield a Refusal for each data file that a DynamoDB export lists but does not contain."""
+    """Yield an error report for each missing file that a DynamoDB export's manifest lists."""
     try:
         with manifest.open("rb") as lines:
             for line in filter(bytes.strip, lines):

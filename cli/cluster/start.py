@@ -151,7 +151,10 @@ def _adjust_running(
     exist_ok: bool,
     change: Change,
 ) -> bool:
-    """Apply `start`'s options to a running cluster. Return False for a dry run of --redis-port."""
+    """Handle `start` for a cluster that is already running: check the options, and apply changes.
+
+    Returns False if a change of --redis-port was only previewed (--dry-run), otherwise True.
+    """
     from dynamo_ray.cluster.directory import read_stored
 
     port, follow = arguments.redis_port, arguments.follow_machines

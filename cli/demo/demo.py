@@ -123,7 +123,7 @@ def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
 
 @contextmanager
 def _cluster_in(folder: Path) -> Iterator[Profile]:
-    """Start a cluster with its own Ray instance, yield its profile, and stop both on exit.
+    """Start a cluster and a Ray instance, yield the connection details, and stop both on exit.
 
     `start` runs as a subprocess in a separate session, so that Ctrl-C cannot interrupt it halfway.
     This also keeps Ray and its output out of this process.

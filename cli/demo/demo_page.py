@@ -43,7 +43,7 @@ class DemoPage:
             self._service.poller.ended = sentence
 
     async def serve(self) -> None:
-        """Serve the page until `stopped` is done. Sets `is_ready` when startup is over."""
+        """Serve the monitoring page until stopped. Sets `is_ready` when startup ends or fails."""
         try:
             async with AsyncExitStack() as stack:
                 self._service = await start_server(stack, self._open)

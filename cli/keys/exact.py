@@ -58,7 +58,7 @@ def check_kind(
 async def has_value(
     client: AsyncClient, key: str, exact: bool, timeout_s: float | None
 ) -> bool | None:
-    """Return whether `key` (linearizable if `exact`) has a value, or None if the read fails."""
+    """Return whether `key` has a value; None if the read fails. `exact` is the --exact flag."""
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
         timeout_s = min(timeout_s or PROBE_S, PROBE_S)

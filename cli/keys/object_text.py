@@ -9,7 +9,7 @@ ARRAY_ITEMS = 100  # of a longer array, only the ends are shown
 
 
 def object_text(value: bytes, width: int | None = None) -> str:
-    """Pretty-print a stored Python object (on one line without `width`); "" for other values."""
+    """Format a value written with `codec="objects"`, on one line if `width` is None; else ""."""
     if value.isascii():  # saves the imports
         return ""
     from pprint import pformat

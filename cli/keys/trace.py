@@ -25,7 +25,7 @@ class Output:
 
 
 class Traces:
-    """Collects the request traces that a client passes to `callback`, and prints them on exit."""
+    """Collects a command's request traces for --trace; prints them when its `with` block ends."""
 
     def __init__(self, is_wanted: bool) -> None:
         self._requests: list[Trace] = []

@@ -18,8 +18,8 @@ class ClientAddOns(SharedValues):
 
 
 class AsyncExactAddOns(AsyncFirstSeen):
-    """Adds `first_seen` and `forget_seen` to AsyncExactKeys."""
+    """Adds the deduplication methods `first_seen` and `forget_seen` to `AsyncClient.exact`."""
 
 
 class ExactAddOns(FirstSeen):
-    """Adds `first_seen` and `forget_seen` to ExactKeys."""
+    """Adds the deduplication methods `first_seen` and `forget_seen` to `Client.exact`."""

@@ -131,7 +131,7 @@ def put_id() -> bytes:
 
 
 def _new_put_ids(count: int) -> list[bytes]:
-    """Return `count` new put ids. Each is a timestamp followed by random bits."""
+    """Return `count` unique ids (timestamp, random bits), by which nodes recognize resent puts."""
     time_ms = (runtime.wall_ms()).to_bytes(TIME_BYTES, "big")
     if _native is not None:
         return _native.put_ids(time_ms + runtime.random_bytes(_RANDOM_PART.size), count)
@@ -188,7 +188,7 @@ def rows_that_fit(
     max_keys: int = KEYS_PER_REQUEST,
     max_bytes: int = BYTES_PER_REQUEST,
 ) -> int:
-    """Return how many operations, from index `start` on, fit in one request (at least one)."""
+    """Return how many operations of a batch, from row `start`, fit in one request (at least 1)."""
     some = rows_from(columns, start, max_keys)
     if size_of(some) <= max_bytes:
         return len(some[0])
@@ -212,7 +212,7 @@ def _hashable(keys: list[Key]) -> list[Key]:
 
 
 def valid_keys(keys: Iterable[Key]) -> Checked:
-    """Validate keys, and drop duplicates. Return (valid keys with None values, errors by key)."""
+    """Validate and deduplicate keys. Return ({valid key: None}, {invalid key: error})."""
     if isinstance(keys, list) and _are_plain_keys(keys):  # the usual case
         return dict.fromkeys(keys), {}
     return valid_items(distinct_keys(keys))

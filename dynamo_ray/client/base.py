@@ -175,9 +175,9 @@ class BaseClient:
         raise unknown
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return (options, time limit, queueing limit) for a change of a shared set, dict or flag.
+        """Return (request options, overall time-out, longest wait in a queue) for a CRDT update.
 
-        Only changes with equal options are batched. The limits are in seconds; None means no limit.
+        Only updates with equal options are batched. Times are in seconds; None means no limit.
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)
@@ -196,7 +196,7 @@ class BaseClient:
         return UpdateLock(self._shared.turns, key)
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Await `wait()`. CallerThreadClient overrides this to run it in the background loop."""
+        """Await `wait()`. A hook that lets the blocking client move this step to its event loop."""
         return await wait()
 
 

@@ -1,7 +1,7 @@
 """Reads collections that are given as arguments, and refuses those that cannot fit in memory.
 
-An iterator may be endless, so it is read in chunks. After each, a lower bound of the memory that
-the whole call needs is compared with the most that this process can have.
+An iterator may be endless, so it is read in chunks. After each chunk, a lower bound on the memory
+that the client call (such as `put_many`) needs is compared with this process's memory limit.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def memory_limit() -> int:
 
 
 def bounded(given: Iterable[T]) -> Iterator[T]:
-    """Iterate lazily; raise BadRequestError once a list of the items could not fit in memory."""
+    """Iterate over `given`; raise BadRequestError once the items are too many to fit in memory."""
     items = iter(given)
 
     def parts() -> Iterator[Iterable[T]]:
@@ -52,7 +52,7 @@ def bounded(given: Iterable[T]) -> Iterator[T]:
 def read_distinct(
     given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], list[Any]] = list
 ) -> dict[Any, None]:
-    """Return the distinct items of `given` as dict keys. `checked` validates them in chunks."""
+    """Return `dict.fromkeys(given)` if it fits in memory. `checked` validates items in chunks."""
     if isinstance(given, _IN_MEMORY):
         return dict.fromkeys(checked(list(given)))
     if isinstance(given, range):
@@ -63,7 +63,7 @@ def read_distinct(
 
 
 class _Distinct:
-    """Collects distinct items. While a sample shows few duplicates, `len` is only an estimate.
+    """A set that removes duplicates lazily. Until then, `len` is estimated from a sample.
 
     Deduplication is deferred, because it takes several times as long as reading millions of items,
     and is wasted if the input turns out to be too large for memory.
@@ -116,7 +116,7 @@ def read_dict(
 
 
 def read_items(mapping: Any, item_bytes: int) -> dict[Any, Any]:
-    """Return `dict(mapping.items())`, which may differ from `dict(mapping)`."""
+    """Return `dict(mapping.items())`. Raises BadRequestError if that cannot fit in memory."""
     if isinstance(pairs := mapping.items(), _IN_MEMORY):
         return dict(pairs)
     check_length(mapping, item_bytes)
@@ -144,10 +144,10 @@ def read_into(
     add: Callable[[list[Any]], object],
     kept_bytes: Callable[[list[Any]], int] = text_bytes,
 ) -> None:
-    """Pass `given` to `add` in chunks. Raises BadRequestError if the items cannot fit in memory.
+    """Read the iterable `given` in chunks. Raises BadRequestError if it cannot fit in memory.
 
-    `add` stores items in `held`. Memory use is estimated as `item_bytes` per stored item, plus the
-    average size of an item's data, `kept_bytes(chunk) / len(chunk)`.
+    `add(chunk)` must store the items in the collection `held`. Each stored item is assumed to need
+    `item_bytes` of overhead, plus its share of the chunk's data size, `kept_bytes(chunk)`.
     """
     items, step, size, limit = iter(given), 16, 0, 0
     try:

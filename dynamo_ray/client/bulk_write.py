@@ -31,7 +31,7 @@ MAX_REFUSALS = 1000
 
 
 class Item(NamedTuple):
-    """A key and value for a bulk write. With `beside`, the value is added as a sibling."""
+    """A key and value for a bulk write. If `beside` is true, existing values remain as siblings."""
 
     key: bytes
     value: bytes

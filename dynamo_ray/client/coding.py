@@ -61,7 +61,7 @@ class Coding:
         return self.results(outcomes)
 
     def decode_error(self, error: DynamoError) -> None:
-        """Decode the values that `error` carries, in place."""
+        """Decode, in place, the stored values inside `error`, such as a conflict's siblings."""
 
     def changed(
         self, key: Key, found: Read, change: Change, resolver: Resolver[Any] | None = None
@@ -187,7 +187,7 @@ class ObjectCoding(Coding):
 
 
 class DecodedFound(Found[Any]):
-    """The result of a get with a codec. It decodes on access, so `context` is always available."""
+    """A get's result that decodes values lazily, so `context` is usable even if decoding fails."""
 
     __slots__ = ("_coding", "_key", "_raw", "_value")
 

@@ -133,7 +133,7 @@ class RowBuffer(Generic[T]):
         self._reading: asyncio.Task[bool] | None = None
 
     async def fetch_more(self, more: FetchPage[T]) -> bool:
-        """Fetch the next page into the buffer by calling `more`. Return False if there is none."""
+        """Buffer the next page of a prefix query, fetched by `more()`. Return False at the end."""
         loop = asyncio.get_running_loop()
         if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
             self._reading = loop.create_task(self._read_page(more))

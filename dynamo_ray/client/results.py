@@ -249,7 +249,7 @@ def left_ms(found: Found, now_ms: int) -> int:
 def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 
-    The siblings of a shared set, dict or flag are merged into one value, if it fits `max_bytes`.
+    Concurrent states of a CRDT are merged into one value, unless that would exceed `max_bytes`.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")

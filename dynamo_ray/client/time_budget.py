@@ -25,7 +25,7 @@ class TimeBudget:
 
     @staticmethod
     def of(timeout_s: float | TimeBudget | None) -> TimeBudget:
-        """Return `timeout_s` if it is a budget, or else a new budget of that many seconds."""
+        """Return a TimeBudget of `timeout_s` seconds, or `timeout_s` itself if it is one."""
         if isinstance(timeout_s, TimeBudget):
             return timeout_s
         budget = TimeBudget(timeout_s)

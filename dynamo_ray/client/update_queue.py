@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """The in-process lock of one `update` on a key. `end` is safe even before it is acquired."""
+    """The in-process lock of one `update` on a key. `end` releases it, and is safe at any time."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 
@@ -123,7 +123,7 @@ class UpdateQueue:
                 self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
 
     def _grant(self, key: bytes) -> None:
-        """Give the key's lock, if free, to the first waiter. If waiters remain, set its expiry."""
+        """Give the key's lock, if free, to the first waiter. If others wait, let it time out."""
         if (expiry := self._expiries.pop(key, None)) is not None:
             expiry.cancel()
         waiting = self._waiting.get(key)

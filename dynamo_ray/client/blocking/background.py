@@ -48,7 +48,7 @@ class User(Protocol):
         """Close this client's connections immediately, because the event loop is shutting down."""
 
     def on_idle(self) -> None:
-        """React to the end of this client's call, if no other call is running. Runs in the loop."""
+        """A hook that the event loop calls when this client's call ends and no other is running."""
 
 
 class Call:
@@ -161,9 +161,9 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Return a Call that tracks the pending `future` for the client `user`. Runs in the loop.
+        """Return a handle on which a thread of the client `user` can wait for an asyncio `future`.
 
-        With `resume`, the call awaits `resume(future)` instead of the future itself.
+        With `resume`, the handle waits for `resume(future)` instead. Runs in the event loop.
         """
 
         async def result() -> Any:

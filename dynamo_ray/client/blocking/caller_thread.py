@@ -34,7 +34,7 @@ class CallerThreadClient(AsyncClient):
         self._locks: list[UpdateLock] = []
 
     def run(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Run `operation` without an event loop. It may await only methods overridden here."""
+        """Run a coroutine function without an event loop. The coroutine must never suspend."""
         try:
             operation(self).send(None)
         except StopIteration as ended:

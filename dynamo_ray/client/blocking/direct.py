@@ -34,8 +34,9 @@ DEFAULTS = GET_ARGUMENTS | DELETE_ARGUMENTS | {"resolver"}
 
 @dataclass(eq=False)
 class DirectCalls:
-    """Sends single-key operations from the calling thread. A method returns None if it cannot.
+    """The blocking client's fast path: sends single-key operations from the calling thread.
 
+    A method returns None if the operation must go through the background event loop instead.
     `arguments` are a call's keyword arguments, and `defaults` are those of `Client.with_options`.
     """
 
@@ -98,9 +99,10 @@ class DirectCalls:
     def write(
         self, row: Row, options: BatchOptions, resume: Resume | None = None
     ) -> Written | None:
-        """Send a validated put or delete from this thread. Return Written, or None if not sent.
+        """Send the put or delete `row` from this thread. Return its result, or None if not sent.
 
-        If the event loop takes over the write, it awaits `resume(future)` for the causal context.
+        If this thread cannot finish the write, the background event loop awaits `resume(future of
+        the write)`, which must return the key's new causal context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))
@@ -145,7 +147,7 @@ class _Waiter:
         self._user = user
 
     def __call__(self) -> asyncio.Future[Any]:
-        """Create the future for an operation that the event loop takes over. Runs in that loop."""
+        """In the event loop, create the future of a request that its thread could not finish."""
         future = self._background.loop.create_future()
         self._adopted.put(self._background.adopt(future, self._user, self.resume))
         return future

@@ -231,7 +231,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
 
         `found` is the update's read of the key, and `tries` counts its attempts so far. Returns an
         ExactWritten on success. On a conflict, returns a fresh read for the next attempt, or raises
-        ConditionFailedError if the attempts or the time in `budget` are used up.
+        ConditionFailedError if the attempts or `timeout_s` are used up.
         """
         budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)

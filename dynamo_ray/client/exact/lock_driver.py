@@ -104,7 +104,7 @@ class LockDriver:
             raise machine.error or OperationTimeoutError(0, 0, False, late)
 
     async def release(self, exact: LockKeys) -> None:
-        """Release the lock, or stop acquiring it. The release survives a cancelled caller."""
+        """Release the lock, or stop acquiring it. Continues even if the caller is cancelled."""
         if self.is_inherited:
             return
         self._give_up()

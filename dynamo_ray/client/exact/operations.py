@@ -40,7 +40,7 @@ _new_result = partial(tuple.__new__, ExactResult)  # skips the constructor's Pyt
 
 
 class ForgottenError(OperationTimeoutError):
-    """The owners rejected a write's operation id as too old. The client retries with a new id."""
+    """Nodes rejected a write's id as too old to deduplicate. The client retries with a new id."""
 
 
 class ExactGets(GetOperations):
@@ -64,7 +64,7 @@ class ExactGets(GetOperations):
 
 
 class OpenIds:
-    """A context manager that allocates ids for exact writes, and marks them as finished on exit."""
+    """A context manager that reserves deduplication ids for linearizable writes until it exits."""
 
     __slots__ = ("_client", "_ids")
 
@@ -80,7 +80,7 @@ class OpenIds:
 
 
 class ExactWrites(OperationKind):
-    """Sends writes to exact keys, each given as a tuple (*fields of ExactWrite, operation id)."""
+    """Sends linearizable writes, each a tuple of ExactWrite's fields and a deduplication id."""
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT

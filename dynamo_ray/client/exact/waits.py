@@ -1,7 +1,7 @@
 """Performs the reads and long polls behind a session's `exact.wait` calls (core/client/waits.py).
 
-The polls use a separate connection, because a blocking caller's thread may borrow the others and
-leave replies unread (single_requests.py). That connection closes shortly after the last wait ends.
+The polls have their own connection, which closes shortly after the last wait. On a shared one, a
+blocking client's thread could take over the socket and leave replies unread (single_requests.py).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """The client that made an `exact.wait` call. The call ends once the client is `closed`."""
+    """A client that is waiting for a key to change (`exact.wait`). Closing it ends the wait."""
 
     closed: bool
 
@@ -79,7 +79,7 @@ class SessionWaits:
             self._schedule()
 
     def end_closed(self) -> None:
-        """End the `exact.wait` calls of the clients that have been closed."""
+        """Raise ClosedError in each pending `exact.wait` call whose client has been closed."""
         for waiters in [some for caller, some in self._waiters.items() if caller.closed]:
             for waiter in waiters:
                 _fail(waiter, ClosedError("the client was closed during the wait; connect again"))
@@ -110,7 +110,7 @@ class SessionWaits:
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Send the reads and long polls that are due for `exact.wait` calls; schedule the next."""
+        """Send the due reads and long polls that watch keys for changes; schedule the next run."""
         self._is_scheduled = False
         if self._is_closed:
             return
@@ -161,7 +161,7 @@ class SessionWaits:
         self._schedule()
 
     async def _connect(self) -> None:
-        """Choose a coordinator for the long polls, preferably not the previous one."""
+        """Connect to a coordinator to long-poll for key changes, preferably not the last one."""
         session, before = self._session, self._chosen
         old = {one.name for one in serving(session.view) if published_level(one) < Level.MORE_EXACT}
         able = [one for name, one in session.channels.named().items() if name not in old]

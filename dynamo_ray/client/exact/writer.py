@@ -102,7 +102,7 @@ class ExactWriter:
     async def _write_all(
         self, writes: Mapping[Key, ExactWrite], timeout_s: float | None
     ) -> list[Any]:
-        """Return the result or the error of each write. `writes` is keyed by the user's keys."""
+        """Send `writes`, one per linearizable key, and return their results or errors in order."""
         shared, in_flight, options = self._prepare(timeout_s)
         results: dict[Key, Any] = {}
         left = list(writes)

@@ -26,7 +26,7 @@ IsAwaited = Callable[[int], bool]
 
 
 class DefaultTimeout(float):
-    """A default time-out in seconds. Unlike a user's time-out, it tracks the cluster's setting."""
+    """A float that marks a time-out as not set by the user, so the cluster's setting applies."""
 
 
 class BatchOptions(NamedTuple):
@@ -39,7 +39,7 @@ class BatchOptions(NamedTuple):
     def overridden(
         self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
     ) -> BatchOptions:
-        """Return a copy with a call's non-None arguments applied. `name` is "r" or "w"."""
+        """Return these options with non-None overrides. `name` labels `quorum` as "r" or "w"."""
         if quorum is None and strict is None and timeout_s is None:
             return self
         request = RequestOptions(
@@ -86,7 +86,7 @@ class BatchSender(Protocol):
     def release(self, rows: Rows) -> None: ...
 
     def unsent(self, since: float) -> Refused:
-        """Return the error reply for operations queued at time `since` that timed out unsent."""
+        """Return the error reply for operations that timed out in the queue, entered at `since`."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
         """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""

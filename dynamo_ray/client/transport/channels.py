@@ -59,8 +59,8 @@ OpenChannel = Callable[[MemberRecord], Channel]
 class Channels:
     """The open channels to coordinators, and the order in which requests try them.
 
-    Normally there is a channel to every coordinator. On several machines, core/client/locality.py
-    chooses a subset, provided that `ring` is given: a function that returns the current ring.
+    Normally every coordinator has a channel (a connection). If the cluster spans machines and
+    `ring`, a getter of the current hash ring, is given, core/client/locality.py chooses a subset.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Record `count` operations. At a high rate, route each key to a machine that stores it."""
+        """Count operations. At a high rate, start routing keys to coordinators near their data."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
@@ -195,7 +195,10 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the slowest recent ping on this channel in seconds, or infinity if not tracked."""
+        """Return the slowest recent ping to a coordinator's zone in seconds; infinity if unknown.
+
+        Also infinity if another coordinator is unhealthy, which suggests overload, not a fault.
+        """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
         name = self._names.get(channel) if is_only_suspect else None
@@ -216,9 +219,9 @@ class Channels:
         return self._open.get(table[partition_of(key, len(table))]) if table else None
 
     def first_for(self, key: bytes) -> Channel | None:
-        """Return a healthy channel for `key`, preferably to an owner's machine, or else None.
+        """Return a channel to a healthy coordinator, ideally on a machine storing `key`, or None.
 
-        Always returns None unless the client routes requests by key.
+        Always returns None if the client currently chooses coordinators by load, not by key.
         """
         best = self.for_key(key)
         if best is not None and (best in self._unhealthy or not best.connected):
@@ -226,7 +229,7 @@ class Channels:
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
-        """Return the channel for the next unbatched request; None if any channel is unhealthy."""
+        """Return a channel to a lightly loaded coordinator, or None unless all are healthy."""
         for tier in () if self._unhealthy else (self._near, self._far):
             if channels := [channel for channel in tier if channel.connected]:
                 return self._by_load(channels, self._turn + 1)[0]
@@ -236,7 +239,7 @@ class Channels:
         self._turn += 1
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        """Return the channels that a request for `keys` tries: healthy, unhealthy, disconnected."""
+        """Return the coordinators' channels in failover order: healthy, unhealthy, disconnected."""
         self._turn += 1
         if self._unhealthy:
             self._unhealthy = {c: alive for c, alive in self._unhealthy.items() if not alive()}
@@ -258,7 +261,7 @@ class Channels:
         return [best, *[one for one in ordered if one is not best]]
 
     def _spare_channels(self) -> list[Channel]:
-        """Return two healthy channels for failover, preferring the client's usual ones."""
+        """Return up to two channels to healthy coordinators for failover, those in use first."""
         healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
         return list(islice(healthy, 2))  # the usual channels come first in `_names`
 

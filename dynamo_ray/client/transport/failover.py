@@ -59,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return the seconds to await a reply before pinging the coordinator, and to await the ping."""
+    """Return the seconds of silence before a coordinator is pinged; also the ping's time-out."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
@@ -119,7 +119,7 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
 async def ask_preferred(
     pool: Pool, subject: bytes, request: Any, left_s: float, too_old: list[Channel]
 ) -> tuple[Any, bool]:
-    """Send a request to a healthy coordinator, chosen by rendezvous hashing of `subject`.
+    """Send a request to a healthy coordinator, chosen by rendezvous hash of the id `subject`.
 
     Returns (reply or None, whether the request may have run). A coordinator that does not know the
     message type is added to `too_old`. Later calls avoid such coordinators, and failed ones.

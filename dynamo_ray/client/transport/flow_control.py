@@ -116,7 +116,7 @@ class FlowControl:
         return False
 
     def on_latencies(self, quickest_s: float, slowest_s: float) -> None:
-        """Update the latency estimate from the shortest and longest recent fast-path latency."""
+        """Report the latency range of requests sent by the C extension to the congestion window."""
         self._answered_at = now = self.loop.time()
         for took_s in (quickest_s, slowest_s):
             self._window.on_answer(0, now - took_s, now)
@@ -241,7 +241,7 @@ class TrackedRequest:
         traffic.session.ask(self.message, left_s, self._on_reply)
 
     def resume(self, channel: Channel) -> Request:
-        """Add flow control and failover to a request that C code has already sent on `channel`."""
+        """Add flow control and failover to a request that the C extension sent on `channel`."""
         traffic = self.traffic
         now = traffic.began(self.weight, self.since)
         self._sent_at = sent_at = self.since
@@ -300,7 +300,7 @@ class TrackedRequest:
         self.send()
 
     def _schedule_retry(self) -> bool:
-        """Schedule a retry and return True, or return False if it could not finish in time."""
+        """Schedule a retry after overload. Return False instead if the retry would time out."""
         # A retry that times out would turn a definite rejection into an unknown outcome. Assume
         # that its reply takes as long as the previous one.
         traffic = self.traffic

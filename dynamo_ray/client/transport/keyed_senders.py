@@ -23,7 +23,7 @@ MAX_VALUE_BYTES = 16 * 1024  # larger values need the slow path's flow control
 
 
 class KeyedSenders:
-    """Routes each key to a coordinator's C request sender, prepared by `open_sender(channel)`."""
+    """Sends single operations through the C extension to a coordinator near each key's data."""
 
     def __init__(self, traffic: FlowControl, open_sender: Callable[[Channel | None], Any]) -> None:
         self._traffic = traffic
@@ -33,7 +33,7 @@ class KeyedSenders:
         self._missed = b""  # the last key for which a blocking caller found no lent connection
 
     def submit(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
-        """Send an operation and return its future, or return None if it needs the slow path."""
+        """Send one operation through the C extension. Return its future, or None if not sent."""
         channel = self._traffic.session.channels.first_for(row[0])
         if self._traffic.is_congested or (self._batched_until and self._is_batching(channel)):
             return None
@@ -54,7 +54,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the C request sender for `key`, or None unless this thread may use its socket."""
+        """Return the C request sender to `key`'s coordinator; None if user threads can't use it."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -62,7 +62,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the C request sender for the last key that `lent_for` could not serve, or None."""
+        """Return the C request sender that a blocking call last found unavailable, or None."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

@@ -230,7 +230,7 @@ class OperationKind(ABC):
         since: float | None = None,
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
-        """Send many operations, and return the result or the error of each.
+        """Send the batch `columns` (one list per field); return each operation's result or error.
 
         `since` is when the call began. `results_of`, if given, extracts the results from a reply.
         """
@@ -321,7 +321,7 @@ class OperationKind(ABC):
 
 @dataclass(eq=False)
 class _Part:
-    """One request of a multi-key call."""
+    """One of the requests into which a multi-key call, such as `put_many`, is split."""
 
     kind: OperationKind
     columns: Columns

@@ -33,7 +33,7 @@ class Seeds:
         self._untried[:0] = new
 
     def try_more(self) -> None:
-        """Double the number of addresses that are being tried."""
+        """Start connecting to more seed addresses, doubling the number of connection attempts."""
         count = max(FIRST_ATTEMPTS, len(self.peers))
         addresses, self._untried = self._untried[:count], self._untried[count:]
         for peer in map(self._peer_at, addresses):

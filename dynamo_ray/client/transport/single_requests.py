@@ -1,8 +1,8 @@
-"""The client's fast path: send a single operation from C when nothing else is in flight.
+"""The client's fast path: the C extension sends an operation unbatched if no other is in flight.
 
 Callers in the event loop get a future. Blocking callers (direct.py) send and receive in their own
 threads, on a connection that the event loop lends them until it needs the connection again. A
-client that routes by key also sends concurrent operations this way (keyed_senders.py).
+client that picks coordinators by key also sends concurrent operations this way (keyed_senders.py).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ UNUSED_S = 0.5  # stop lending if no caller has used the socket for this long
 
 
 class SingleRequests:
-    """Turns a session's fast path on and off, and chooses the connection that it uses."""
+    """Decides when, and on which connection, the C extension sends operations without batching."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Lend an idle connection to blocking callers, if one asked to do I/O in its own thread."""
+        """Let a blocking client's threads use an idle socket directly, if one has asked to."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
@@ -77,7 +77,7 @@ class SingleRequests:
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
-        """Take connections back from calling threads; the event loop finishes their operations."""
+        """Return sockets that user threads use directly, and their requests, to the event loop."""
         for connection in tuple(self._channels):
             connection.reclaim()
 
@@ -129,7 +129,7 @@ class SingleRequests:
             self._traffic.single_sender = self.sender
 
     def _open_sender(self, channel: Channel | None) -> Any:
-        """Return the C object that sends requests on `channel`, with current time-outs, or None."""
+        """Return the C extension's request sender for `channel`, or None for a channel via Ray."""
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None
