@@ -99,7 +99,7 @@ class RedisConnection(asyncio.Protocol):
         self._transport.abort()
 
     def check(self, now: float) -> None:
-        """Close the connection if it has not authenticated, or is deadlocked, for too long."""
+        """Close the connection if the client takes too long to authenticate or to read replies."""
         if self.session.is_authenticated:
             self._authenticated_at = now  # RESET must leave time for another AUTH
         elif now > self._authenticated_at + AUTH_S:

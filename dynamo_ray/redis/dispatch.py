@@ -33,7 +33,7 @@ class Dispatcher(Session):
         return is_quick and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
-        """Begin a command. Return its reply, its Plan, or a coroutine that returns either."""
+        """Begin a Redis command. Return its reply, its per-key work, or a coroutine for either."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
             is_ready = self.is_authenticated and self.has_database

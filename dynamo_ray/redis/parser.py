@@ -57,7 +57,7 @@ class Parser:
         return not self._left
 
     def unread(self, commands: bytes) -> None:
-        """Put whole commands in front of the input, of which nothing may have been parsed yet."""
+        """Push encoded commands back in front of the buffered input, which must be unparsed."""
         self._data = commands + self._data
 
     def feed(self, chunk: bytes) -> None:
@@ -69,7 +69,7 @@ class Parser:
     def next_command(self, is_authenticated: bool) -> list[bytes] | None:
         """Return the next command, or None if more input is needed. Raises ProtocolError.
 
-        The work of one call is bounded, so the result is [] if it found no command in some input.
+        Each call parses a limited amount. A result of [] means: no command yet, but call again.
         """
         words = self._parse(is_authenticated) if self._data else None
         if words is None and self._more and self.unparsed_bytes >= self._wanted:

@@ -1,7 +1,6 @@
-"""Runs the commands of one connection, and produces their replies in order.
+"""Runs the commands of one Redis connection, and produces their replies in order.
 
-Consecutive commands on keys run together, as one window. Any other command waits until the window
-is answered.
+Consecutive commands on keys run as one batch (a *window*). Any other command waits for that batch.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class Pipeline:
         return bool(self.problem or self._next or self.parser.held_bytes)
 
     def next_command(self) -> Words | None:
-        """Return the next command as `Parser.next_command` does, or None after a protocol error."""
+        """Return the next command; [] to be called again; None if input is lacking or malformed."""
         words, self._next = self._next, None
         if words is None and self.problem is None:
             try:

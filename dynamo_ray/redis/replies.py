@@ -35,7 +35,7 @@ NULL_ARRAY = NullArray()
 
 
 def text_of(word: bytes, most: int = 128) -> str:
-    """Return a client's argument as text for an error reply, which encodes it unchanged."""
+    """Decode up to `most` bytes of a client's argument losslessly, to quote them in an error."""
     return word[:most].decode("utf-8", "surrogateescape")
 
 

@@ -43,7 +43,7 @@ class Login(Protocol):
 
 
 class OpenConnection(Protocol):
-    """A connection (connection.py), as the server uses it."""
+    """The interface through which the Redis server checks and closes a client's connection."""
 
     @property
     def session(self) -> Login: ...

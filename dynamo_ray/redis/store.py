@@ -51,7 +51,7 @@ def report_bug(error: Exception, where: str = "in a Redis command") -> None:
 
 
 class Store:
-    """Sends the scheduler's requests and runs its timers. All connections share it."""
+    """Runs the reads and writes of all Redis connections, by doing the I/O for a `Scheduler`."""
 
     def __init__(self, ask: Ask, settings: Settings) -> None:
         self._ask = ask
@@ -67,7 +67,7 @@ class Store:
     def run(
         self, steps: Sequence[Step], budget: Budget, timeout_s: float, on_replies: OnReplies
     ) -> None:
-        """Start single-key commands, then call `on_replies`. Only those on one key keep order."""
+        """Start single-key commands, ordered only per key. Pass all replies to `on_replies`."""
         if len(steps) == 1:
             self.add_job(Job(steps, budget, on_replies, runtime.monotonic() + timeout_s))
         elif steps:
@@ -95,9 +95,9 @@ class Store:
     async def pages(
         self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
     ) -> AsyncIterator[Sequence[bytes]]:
-        """Yield the keys after `after` that begin with `prefix`, in order. Pages may be empty.
+        """Yield sorted pages of the keys after `after` that begin with `prefix`.
 
-        They leave out dynamo_ray's own keys.
+        Pages may be empty, and leave out the keys that hold dynamo_ray's internal data.
         """
         size = min(first_size, PAGE_KEYS)
         while True:
@@ -117,7 +117,7 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """Return whether a reply is a ClusterError and LATE_SHARE of the time-out has passed."""
+        """True if the cluster failed a command and half the time-out has passed since `began`."""
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 

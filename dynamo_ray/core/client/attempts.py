@@ -3,7 +3,8 @@
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
 is tried in parallel. Resending a put is safe, because nodes recognise its put id. If the first
 attempt of a resent put succeeds after all, the put is sent to its coordinator once more, as a
-retry. That records its put id, which hides a late duplicate (rule one-event).
+retry. Nodes record the put ids of retries, so a delayed duplicate of the put does not show up as a
+new write (the rule one-event in docs/internals/invariants.md).
 
 Retries are limited, so that they do not multiply the load during an outage:
 

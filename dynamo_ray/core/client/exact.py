@@ -10,9 +10,10 @@ only after a refusal (rule known-outcomes). Each request tells the owners which 
 that they can forget them.
 
 The Python client batches in client/transport/batching.py instead of a BatchQueue, because its exact
-and ordinary keys share one congestion window. Its requests cross the network, so after a TRANSIENT
-refusal it resends the same ids (attempts.py), and takes new ones only if `is_id_refused`.
-`first_seen` batches keys in log segments, and is idempotent, so it also repeats unknown outcomes.
+and ordinary keys share one congestion window. Its requests cross the network, so after a temporary
+refusal it resends the same ids (attempts.py), and takes new ids only if their timestamps were
+refused. `first_seen` (deduplication) batches keys in log segments. Its writes are idempotent, so it
+also repeats writes whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -70,12 +71,11 @@ def read_request(keys: Sequence[bytes], kind: int = Kind.GET) -> ClientExact:
 class ExactClient:
     """Builds requests for linearizable writes, with timestamped ids that identify retries.
 
-    By default, the timestamps follow the cluster's time, as reported in replies. They also date
-    TTLs and tombstones, so a server must not adopt a time that another client's wrong clock caused.
-    With `keeps_own_time`, only writes begun with `is_corrected` use the cluster's time.
-
-    With `reports_ended`, requests tell the owners which ids to forget. Otherwise the owners keep
-    each id until it is too old, which suits keys that are rarely written again.
+    By default, the timestamps follow the cluster's time, as reported in replies. With
+    `keeps_own_time` they follow the local clock, unless `begin` is given `is_corrected`. Servers
+    need that: timestamps also date TTLs and tombstones, and a client's wrong clock can skew the
+    cluster's time. With `reports_ended`, requests tell the keys' owners which ids to forget.
+    Otherwise the owners keep each id until it is too old, which suits rarely rewritten keys.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class ExactClient:
         self._wall_ms = 0
 
     def on_time(self, wall_ms: int) -> None:
-        """Take a new client id if operation ids use the local clock and that was set back."""
+        """Take a new client id if the local clock went back and timestamps the operation ids."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -96,11 +96,14 @@ class ExactClient:
         self._wall_ms = wall_ms
 
     def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
-        """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent."""
+        """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent.
+
+        `is_corrected` timestamps the ids with the cluster's time, even with `keeps_own_time`.
+        """
         return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
 
     def request(self, columns: Sequence[Sequence[Any]], again: bool = False) -> ClientExact:
-        """Build a write request from parallel lists: one per ExactWrite field, then the ids.
+        """Build a write request from the lists (keys, values, kinds, conditions, TTLs, ids).
 
         `again` must be True if any of the ids may have reached an owner before.
         """
@@ -151,8 +154,8 @@ class BatchPolicy(NamedTuple):
     Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
     in flight. Those older than `fresh_s` do not count, so that a hung owner delays no other keys.
 
-    A caller that gets a reply often sends another operation at once. So if `min_gathered` or more
-    operations were just answered or are queued, the next request waits for that many. It waits up
+    A caller that gets a reply often sends another operation at once. So if n operations were just
+    answered or are queued, and n >= `min_gathered`, the next request waits until n are queued: up
     to the fraction `gather_share` of the last request's duration, and at most `max_gather_s`.
     """
 

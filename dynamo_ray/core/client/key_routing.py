@@ -13,9 +13,10 @@ from dynamo_ray.core.membership.ring import NodeId, Ring
 
 
 def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
-    """Return the name of the best of `coordinators` for each partition.
+    """Return, for each partition, the name of the coordinator to send its keys to.
 
-    That is one on the machine of an owner, preferably the first, which creates new versions.
+    The preferred coordinator shares a machine with an owner of the partition, ideally with the
+    first owner, which creates new versions.
     """
     beside = _beside(ring, coordinators)
     anywhere = [one.name for one in coordinators]
@@ -33,7 +34,7 @@ def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]
 
 
 def _beside(ring: Ring, coordinators: Sequence[MemberRecord]) -> dict[NodeId, list[str]]:
-    """Map each storage node to the names of its share of the coordinators on its machine."""
+    """Divide each machine's coordinators among its storage nodes. Return {node: their names}."""
     names: dict[str, list[str]] = {}
     for record in coordinators:
         names.setdefault(record.machine, []).append(record.name)

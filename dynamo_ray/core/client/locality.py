@@ -74,7 +74,7 @@ class Locality:
                 self._zones_at.setdefault(record.host, set()).add(record.zone)
 
     def on_connected(self, name: str, own_host: str) -> None:
-        """Record a new connection, whose end at the client has the address `own_host`."""
+        """Record a connection to coordinator `name`. `own_host` is the client's address."""
         self._failed_at.pop(name, None)
         self._host = own_host
 
@@ -99,7 +99,7 @@ class Locality:
         return self._failed_at.pop(name, None) is not None or is_quickest
 
     def on_operations(self, count: int, now: float) -> bool:
-        """Count operations. Return True if the client just got busy enough to route by key."""
+        """Count operations. Return True if their rate just became high enough to route by key."""
         if now > self._counted_from + 1:
             self._operations, self._counted_from = 0, now
         self._operations += count

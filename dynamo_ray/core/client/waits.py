@@ -1,4 +1,4 @@
-"""Decides when a client reads and watches the linearizable keys whose change callers await.
+"""Decides when a client reads and watches linearizable keys, for callers that await a change.
 
     new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
                        ▲              │ no
@@ -72,7 +72,7 @@ class Waits(Generic[W]):
         one.new[waiter] = after
 
     def remove(self, key: bytes, after: int, waiter: W) -> None:
-        """Forget a waiter, unless its wait has ended already."""
+        """Cancel `waiter`'s wait for `key` to change from version `after`, if still pending."""
         one = self._keys.get(key)
         if one is None:
             return
@@ -101,7 +101,7 @@ class Waits(Generic[W]):
         return keys
 
     def on_read(self, key: bytes, version: int, now: float) -> list[W]:
-        """Handle a read of `key`. Remove and return the waiters for which `version` is new."""
+        """Handle a read of `key`. Remove and return the waiters for which the key has changed."""
         one = self._end_read(key, None, now)
         ended = _pop_all(one, [after for after in one.waiting if is_newer(version, after)])
         if version != one.seen:
@@ -158,7 +158,7 @@ class Waits(Generic[W]):
         return self._subscription.next_poll()
 
     def on_polled(self, poll: ClientPoll, outcome: Notices | None, now: float) -> bool:
-        """Handle a poll's reply (None if it failed). Return False to switch coordinators."""
+        """Handle a long poll's reply (None if it failed). Return False to switch coordinators."""
         if not self._subscription.is_open(poll.number):
             return True
         if outcome is None or outcome.is_lost:

@@ -123,7 +123,7 @@ class Acceptor:
         return [self.registers.put(kept)] if kept else []
 
     def drop_spare(self, partition: int) -> list[Row]:
-        """Delete the registers kept after a transfer, now that the partition's new owner votes."""
+        """Delete the Paxos state kept as a backup after a transfer. Return the rows to log."""
         return self._drop(partition) if partition in self.spare else []
 
     def _drop(self, partition: int) -> list[Row]:
@@ -132,12 +132,12 @@ class Acceptor:
         return [*self.deletions(partition), revoked]
 
     def deletions(self, partition: int, keep: Container[bytes] = ()) -> list[Row]:
-        """Return the log rows that delete a partition's registers, except for the keys `keep`."""
+        """Return log rows that delete the Paxos state of a partition's keys, except `keep`."""
         stored = self.registers.maps[partition]
         return [(partition, key, None) for key in stored if key != META_KEY and key not in keep]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (slot, generation)) for each replica (slot) that this node owns."""
+        """Yield (partition, (replica number, ownership counter)) for this node's replicas."""
         for slot in placement.ring.slots_of(self._me):
             published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
@@ -159,10 +159,10 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def effective_meta(self, partition: int) -> PartitionMeta:
-        """Return the partition's metadata, including a right to vote that is not yet logged.
+        """Return the partition's Paxos metadata as it will be once pending changes are logged.
 
         A new node, or the target of a transfer, holds all Paxos state of its replica before it can
-        log its right to vote.
+        log that it may vote. The result already includes that permission.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -272,7 +272,7 @@ class Acceptor:
     def on_fetch(
         self, to: ReplyTo, message: FetchExact, now_ms: int, max_bytes: int
     ) -> list[Reply]:
-        """Answer a quorum read once its registers are fsynced, with up to about `max_bytes`."""
+        """Reply to a quorum read with up to about `max_bytes`, once the values are fsynced."""
         read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
             read_reply, age_ms = None, 0
@@ -297,7 +297,7 @@ class Acceptor:
         return self.registers.reply(to, reply, shown)
 
     def register(self, partition: int, key: bytes) -> Register:
-        """Return an exact key's register, or an empty one if this node holds none for the key."""
+        """Return a key's Paxos ballots and accepted content; only a promise for an unknown key."""
         encoded = self.registers.maps[partition].get(key)
         meta, least = self.meta(partition), self._promised[partition]
         if encoded is None:  # the GC watermark keeps the promises for removed keys in force
@@ -347,9 +347,10 @@ class Acceptor:
                 self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
 
     def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
-        """Delete the registers at `places` that hold no value and were accepted at `ballots`.
+        """Delete the Paxos state of keys that have no value. Return the records to log.
 
-        The partition's metadata keeps their highest promise, operation id and version (watermark).
+        Each (partition, key) in `places` is deleted only if its accepted ballot is as in `ballots`.
+        The partition's metadata keeps the keys' highest promise, operation id and version number.
         """
         rows: list[Row] = []
         watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}

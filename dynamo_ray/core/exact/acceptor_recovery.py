@@ -69,7 +69,10 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Merge the registers that former owners kept, unless they predate a tombstone removal."""
+        """Merge the Paxos state that former owners kept, unless it predates a tombstone removal.
+
+        `own` tells how far this node's own removal of tombstones has got.
+        """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):
             is_behind = any(watermark != other == watermark.merged(other) for other in watermarks)
@@ -94,7 +97,7 @@ class Recovery:
         self.meta = meta._replace(watermark=watermark, cutoff=cutoff)
 
     def drop_removed(self) -> None:
-        """Drop the outdated registers of keys whose tombstones a compaction has removed."""
+        """Discard collected keys that another owner has since deleted and garbage-collected."""
         keys = sorted(self.registers) if self._with_cutoff else []
         while self._with_cutoff:
             after, page, cutoff = self._with_cutoff.pop()

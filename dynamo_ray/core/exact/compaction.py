@@ -39,7 +39,7 @@ class Step(Enum):
 
 
 class Compaction:
-    """One run of removing a partition's tombstones, led by one owner among the owners `nodes`."""
+    """One run of removing a partition's tombstones on the owners `nodes`, led by this node."""
 
     def __init__(
         self,

@@ -117,7 +117,7 @@ def has_value(content: bytes) -> bool:
 
 
 def shown_version(content: bytes) -> int:
-    """Return the version number of an encoded content, or 0 if it has no value."""
+    """Return an exact key's version number from its encoded state, or 0 if it has no value."""
     return int(HEAD.unpack_from(content)[1]) if has_value(content) else 0
 
 
@@ -167,7 +167,7 @@ def expired(content: Content) -> Content:
 
 
 def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
-    """Apply an operation. Return the new content (the same object if unchanged) and the result."""
+    """Apply an operation to a key. Return (new state, or `content` itself if unchanged; result)."""
     if operation.kind == Kind.GET:
         return content, Result(Outcome.DONE, content.shown, content.value)
     if operation.kind == Kind.INSPECT:

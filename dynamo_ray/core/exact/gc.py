@@ -136,7 +136,7 @@ class GarbageCollector:
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
-        """Start due compactions, which remove tombstones without an owner or later update it."""
+        """Start due compactions: remove tombstones despite a down owner, or update one now back."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
             self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)
@@ -257,7 +257,7 @@ class GarbageCollector:
         return Garbage.TOMBSTONE, wait_ms, rank * ID_RETENTION_MS
 
     def _rank(self, partition: int) -> int | None:
-        """Return how many reachable owners come before this node, or None if it is no owner."""
+        """Return this node's index among the partition's reachable owners; None for a non-owner."""
         if partition not in self._ranks:
             owners = self._ring.owners(partition)
             up = [node for node in owners if node == self._me or node not in self._unreachable]
@@ -290,7 +290,7 @@ class GarbageCollector:
         return has_owners and self._acceptor.votes_for(partition)
 
     def _back_off(self) -> None:
-        """Pause the queues whose keys could not be removed, longer after each failure in a row."""
+        """Pause garbage collection in partitions where it has failed, with exponential backoff."""
         for id_, has_failed in self._remover.take_outcomes().items():
             until_ms, pause_ms = self._backoffs.get(id_, (0, 0))
             if not has_failed:

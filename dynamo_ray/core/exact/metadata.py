@@ -77,10 +77,10 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return this metadata with the right to vote carried over to a new ownership `generation`.
+        """Return this metadata, updated to let the node vote after an ownership change.
 
-        If the node lacks any earlier votes of `slot` (its replica of the partition), the metadata
-        is returned unchanged. `index` is the slot's position among the partition's N slots.
+        `slot` is the node's replica, `generation` its new ownership counter, and `index` its place
+        among the partition's N replicas. Nothing changes if the node lacks earlier Paxos votes.
         """
         # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
@@ -91,9 +91,9 @@ class PartitionMeta(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return this metadata, without the right to vote if the slot (replica) has moved away.
+        """Return this metadata, updated to forbid voting if this node's replica has moved away.
 
-        `me` is this node's id, and `slots` holds each slot's current owner and generation.
+        `me` is this node's id. `slots` maps each replica to its owner and ownership counter.
         """
         if self.voting_as:
             _, slot, generation = SLOT.unpack_from(self.voting_as)

@@ -205,9 +205,10 @@ class Proposer:
         return place in self._rounds
 
     def take_prepared(self, place: KeyRef, accepted: bytes, ids: bytes) -> bytes:
-        """Return the ballot that a majority has promised for the key's next change, or NO_BALLOT.
+        """Remove and return a ballot with which a key's next write can skip the prepare phase.
 
-        `accepted` is the ballot in this node's register. A ballot is returned only once.
+        Returns NO_BALLOT unless a majority has promised one, and the key's `accepted` ballot and
+        the partition's acceptor `ids` have not changed since then.
         """
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry

@@ -80,7 +80,7 @@ class Registers:
         return changed
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Start to track which exact keys of a partition must still be sent to a transfer's target.
+        """Start to track the exact keys that a partition's transfer has yet to send.
 
         Returns a dict, used as an ordered set, that initially holds all keys. The caller removes
         each key that it has sent, and a key is added again whenever it changes.
@@ -92,7 +92,7 @@ class Registers:
         self._watched.pop(partition, None)
 
     def reply(self, to: ReplyTo, message: NodeReply, refs: Iterable[KeyRef]) -> list[Reply]:
-        """Send `message` to `to` once the registers of the keys `refs` are fsynced.
+        """Send `message` to `to` once the Paxos state of the keys `refs` is fsynced.
 
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """
@@ -106,7 +106,7 @@ class Registers:
         return []
 
     def reply_after_all(self, to: ReplyTo, message: NodeReply) -> list[Reply]:
-        """Send `message` to `to` once all changes to registers so far are fsynced.
+        """Send `message` to `to` once all changes to this node's Paxos state so far are fsynced.
 
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """

@@ -134,7 +134,7 @@ class Remover:
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
     ) -> list[Effect]:
-        """Start to remove the keys at `places` that are still garbage of the given `kind`."""
+        """Start to garbage-collect each (partition, key) in `places` that is still of `kind`."""
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
         by_partition: dict[int, list[KeyRef]] = {}
@@ -227,7 +227,7 @@ class Remover:
         return out
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
-        """Repeat a Paxos phase in two halves, as an owner's values did not fit in its reply."""
+        """Repeat the prepare phase for each half of the keys, as their values overflow a reply."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]

@@ -1,4 +1,4 @@
-"""Checks of the registers and contents that a node receives, before it stores them."""
+"""Checks that Paxos state received from other nodes is well-formed, before a node stores it."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
 
 
 def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
-    """Return whether registers and a partition's metadata are intact. None and b"" mean absent."""
+    """Return whether received Paxos registers and partition metadata are well-formed or absent."""
     try:
         is_intact = all(one is None or _is_valid_register(one) for one in registers)
         return is_intact and (not meta or _is_valid_meta(meta))

@@ -83,7 +83,7 @@ def on_transfer_registers(
     generation: int,
     copies: int,
 ) -> list[Effect]:
-    """Store a page of registers at the target of a transfer, and reply to `to` after the fsync.
+    """Store a page of Paxos state at a replica's new node, and reply to `to` after the fsync.
 
     `slot` is the replica that moves, `generation` its new ownership counter, and `copies` is N.
     """

@@ -1,7 +1,7 @@
 """Tracks, at an owner, the linearizable keys that coordinators watch (coordination/watches.py).
 
-A watch ends as soon as this node's register does not show the watched version, the value's lifetime
-is over, or the node cannot vote on the key. It does not matter whether the register is committed.
+The coordinator is notified as soon as this node's copy of the key has another version (committed or
+not), the value expires, or the node can no longer take part in Paxos for the key.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class OwnerWatches:
 
     @property
     def has_changes(self) -> bool:
-        """Whether the register of a watched key has changed since the last `on_changed` call."""
+        """True if a watched key's Paxos state has changed since the last `on_changed` call."""
         return bool(self._registers.touched)
 
     def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[Reply | Wake]:
@@ -40,7 +40,7 @@ class OwnerWatches:
         return self._effects()
 
     def on_changed(self) -> list[Reply | Wake]:
-        """End the watches whose registers have changed."""
+        """Return notifications for the coordinators that watch keys whose version has changed."""
         touched, self._registers.touched = self._registers.touched, {}
         for partition, key in touched:
             version = self._registers.awaited.get(partition, {}).get(key)

@@ -102,8 +102,8 @@ class Publish:
 class Grant:
     """Effect: record on disk that this node must keep a partition replica that it has received.
 
-    The record protects the data from cleanup until the node becomes its owner. When it is written,
-    the server calls `on_granted`.
+    The record protects the data from cleanup until the node becomes its owner. After writing the
+    record, the server calls the node's `on_granted`.
     """
 
     # The server first waits until the slot's data is in the log. It does not write the record if a

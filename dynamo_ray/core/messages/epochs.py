@@ -50,9 +50,10 @@ def check_epoch(
     message: NodeRequest,
     epoch: bytes | None,
 ) -> Refused | None:
-    """Return a refusal if this node must not serve a request with this `epoch`, else None.
+    """Return a refusal if a request assumes other owners or is a blocked write, or else None.
 
-    `owned` holds the node's partitions, and `closed` those that accept no writes during a transfer.
+    `epoch` identifies the owners that the sender assumes. `owned` holds this node's partitions, and
+    `closed` those that accept no writes during a transfer.
     """
     if epoch is None:
         return None

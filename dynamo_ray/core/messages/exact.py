@@ -33,7 +33,7 @@ def if_absent_since(version: int) -> int:
 
 
 class Kind(IntEnum):
-    """The operations on exact keys. Each has a row in OPERATIONS."""
+    """The operations on exact (linearizable) keys. OPERATIONS lists the properties of each."""
 
     GET = 0
     PUT = 1
@@ -157,7 +157,7 @@ class ExactDone:
 
 @value
 class Operate:
-    """A coordinator's request that an owner run operations as their proposer."""
+    """A coordinator's request that an owner run operations on exact keys, as Paxos proposer."""
 
     KIND: ClassVar[int] = 62
     keys: Sequence[bytes]

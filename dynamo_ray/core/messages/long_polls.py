@@ -147,7 +147,7 @@ class Subscribers:
             self._ready[one] = None
 
     def notify(self, watch: Watch) -> None:
-        """End a watch, with a notification to each of its subscribers."""
+        """Queue a change notification for each subscriber of a (key, version); end the watch."""
         if (subscribers := self._by_watch.pop(watch, None)) is not None:
             for one in subscribers:
                 del one.watches[watch]
@@ -185,7 +185,7 @@ class Subscribers:
         return replies
 
     def _subscriber_of(self, poll: Poll) -> _Subscriber | None:
-        """Return the poll's subscriber, or None if it is unknown or the poll is out of order."""
+        """Return the state of a long poll's sender, or None to reject the poll."""
         one = self._by_id.get(poll.subscriber)
         if not poll.is_first:
             return one if one is not None and poll.number == one.number + 1 else None

@@ -143,7 +143,7 @@ class Fetched:
 class Frames:
     """Replies that the fast path has already encoded for the wire.
 
-    `calls` holds their call numbers, so that refusals can be sent instead if the log append fails.
+    `calls` holds the requests' ids, so that refusals can be sent instead if the log append fails.
     """
 
     frames: bytes
@@ -161,7 +161,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """A refusal of several fast-path requests at once. `calls` holds their call numbers."""
+    """One refusal for several requests served by the C fast path. `calls` holds their ids."""
 
     calls: Sequence[int]
     refused: Refused

@@ -125,9 +125,9 @@ class Forgotten:
 
 @value
 class ListBallots:
-    """A request that an owner promise ballot `cutoff` for a whole partition, and list its ballots.
+    """A request for a page of an owner's exact keys after `after`, with their accepted ballots.
 
-    The page starts after the key `after`. See core/exact/compaction.py.
+    The owner first promises ballot `cutoff` for the whole partition (core/exact/compaction.py).
     """
 
     KIND: ClassVar[int] = 90
@@ -150,7 +150,7 @@ class Ballots:
 
 @value
 class SetCutoff:
-    """A request that an owner treat keys without a register as deleted at ballot `cutoff`."""
+    """A request that an owner treat the exact keys that it lacks as deleted at ballot `cutoff`."""
 
     KIND: ClassVar[int] = 92
     partition: int

@@ -32,14 +32,14 @@ class Poll:
 
 @value
 class ClientPoll(Poll):
-    """A client's long poll at a coordinator."""
+    """A client's long poll at a coordinator: updates its watched keys, and waits for a change."""
 
     KIND: ClassVar[int] = 78
 
 
 @value
 class Notices:
-    """The reply to a long poll."""
+    """The reply to a long poll: the watched keys that may have changed."""
 
     KIND: ClassVar[int] = 79
     keys: Sequence[bytes] = ()  # with `versions`, the watches that have ended

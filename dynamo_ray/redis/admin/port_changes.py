@@ -77,9 +77,10 @@ def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> N
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return `stored` with the Redis port that the cluster will start with.
+    """Return the saved cluster settings `stored`, with the Redis port to use at this start.
 
-    If the port was switched off while CLUSTER.json could not be written, only Ray knows of that.
+    Unless `arguments` sets a port, a switch-off in Ray's key-value store overrides `stored`,
+    because CLUSTER.json may not have been writable at the time.
     """
     port = stored.redis_port
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):

@@ -76,7 +76,7 @@ def host_of(coordinator: Coordinator) -> str:
 
 
 def in_use_text(host: str, port: int) -> str:
-    """Return the message for a Redis port that an unknown program holds."""
+    """Return the error message for a Redis port that another program is using."""
     usual = " (Redis and Ray's head both use it by default)" * (port == DEFAULT_PORT)
     return f"another program uses port {port} of {host}{usual}; end it, or choose another port"
 

@@ -121,7 +121,7 @@ class Field(NamedTuple):
     overflow: bytes
 
     def run(self, value: bytearray) -> int | None:
-        """Apply the action to `value`, and return its reply."""
+        """Run this BITFIELD subcommand on `value` in place. Return its reply to the client."""
         least = -(1 << self.width - 1) if self.is_signed else 0
         count = 1 << self.width
         old = (_read(value, self.offset, self.width) - least) % count + least
@@ -141,7 +141,7 @@ class Field(NamedTuple):
 
 
 def bitfield(may_write: bool, cell: Cell, words: Words) -> list[int | None]:
-    """BITFIELD and BITFIELD_RO."""
+    """Run BITFIELD, or BITFIELD_RO if not `may_write`. Return each subcommand's result."""
     fields = _fields(words[2:])
     written_bits = max(
         (one.offset + one.width for one in fields if one.action != b"GET"), default=0

@@ -30,7 +30,7 @@ class Cursors:
         self._keys: OrderedDict[int, bytes] = OrderedDict()
 
     def remember(self, position: Position) -> int:
-        """Return a new cursor for the position."""
+        """Store how far a SCAN has got, and return a new cursor from which it can resume."""
         cursor = position.restarts << ID_BITS | runtime.rng().randrange(1, 1 << ID_BITS)
         self._keys[cursor] = position.after
         if len(self._keys) > MAX_CURSORS:

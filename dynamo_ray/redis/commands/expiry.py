@@ -35,7 +35,7 @@ def _invalid(words: Words) -> CommandError:
 
 
 def expire(unit: bytes, cell: Cell, words: Words) -> int:
-    """EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT."""
+    """Run EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT. `unit` is EX, PX, EXAT or PXAT, as in SET."""
     conditions = _conditions(words[3:])
     new_ms = _expiry_ms(cell, words, unit, words[2])
     if not conditions and new_ms > cell.now_ms:
@@ -77,7 +77,7 @@ def persist(cell: Cell, words: Words) -> int:
 
 
 def show_expiry(unit: bytes, cell: Cell, words: Words) -> int:
-    """TTL, PTTL, EXPIRETIME and PEXPIRETIME."""
+    """Run TTL, PTTL, EXPIRETIME or PEXPIRETIME. `unit` is EX, PX, EXAT or PXAT, as in SET."""
     factor, is_relative = UNITS[unit]
     ms = cell.left_ms if is_relative else cell.expiry_ms
     if ms is None:

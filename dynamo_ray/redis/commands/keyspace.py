@@ -1,4 +1,4 @@
-"""The commands that take several requests: those that list keys, and COPY."""
+"""The Redis commands that need several requests to the cluster: those that list keys, and COPY."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def randomkey(session: Session, words: Words) -> bytes | None:
 
 
 async def flush(session: Session, words: Words) -> Reply:
-    """FLUSHDB and FLUSHALL."""
+    """Run FLUSHDB or FLUSHALL: delete all keys that Redis clients can list, page by page."""
     if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     store, has_begun = session.server.store, False

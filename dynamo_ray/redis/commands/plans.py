@@ -1,4 +1,4 @@
-"""Plans: how a command splits into steps on single keys, and how their replies are joined."""
+"""Plans: how a Redis command splits into single-key steps, whose replies are then combined."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ class Plan(NamedTuple):
 
 
 def constant(reply: Reply) -> Plan:
-    """Return a plan without steps, whose reply is known already."""
+    """Return the execution plan of a command that touches no key and just answers `reply`."""
     return Plan((), lambda _: reply)
 
 
 def for_keys(steps: Sequence[Step], combine: Join) -> Plan:
-    """Return a plan whose reply is `combine(replies)`, or an error if any step has failed."""
+    """Plan a command that runs one step per key, and answers `combine(replies)` or any error."""
     if steps[0].writes and any(is_own(step.key) for step in steps):
         raise Refusal(PROTECTED)  # before any key is written
 
@@ -50,7 +50,7 @@ def partly_applied(cause: CommandError) -> CommandError:
 
 
 def join_all(plans: Sequence[Plan], replies: list[Reply]) -> Iterator[Reply]:
-    """Yield the reply of each plan, given the replies of all their steps in order."""
+    """Yield one reply per planned command, built from the flat list of per-key `replies`."""
     at = 0
     for steps, join in plans:
         yield join(replies[at : at + len(steps)])

@@ -50,7 +50,7 @@ class ScriptCache:
         """The monotonic time until which SCRIPT FLUSH hides scripts stored in the cluster."""
 
     def load(self, source: bytes, budget: Budget) -> bytes:
-        """Check a script unless it is cached, and return its SHA-1."""
+        """Check a new Lua script's size and syntax, and cache it. Return the script's SHA-1."""
         digest = sha1(source, usedforsecurity=False).hexdigest().encode()
         if digest not in self._scripts:
             self._has_lua = self._has_lua or has_lua()

@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. A script is one step on its only key, so it takes effect atomically."""
+"""EVAL and SCRIPT. A Lua script may use only one key, and changes that key atomically."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from dynamo_ray.redis.session import Session
 
 
 def eval_(may_write: bool, session: Session, words: Words) -> Plan:
-    """EVAL and EVAL_RO."""
+    """Cache the script of EVAL (EVAL_RO if not `may_write`), and return a plan that runs it."""
     _key_count(words)
     digest = session.server.scripts.load(words[1], session.budget)
     return evalsha(may_write, session, [words[0], digest, *words[2:]])
 
 
 def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
-    """EVALSHA and EVALSHA_RO."""
+    """Return a plan that runs a cached script, for EVALSHA (EVALSHA_RO if not `may_write`)."""
     count, cache = _key_count(words), session.server.scripts
     found = cache.find(words[1])
     if found is None:

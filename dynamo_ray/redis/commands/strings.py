@@ -80,7 +80,7 @@ def setnx(cell: Cell, words: Words) -> int:
 
 
 def setex(unit: bytes, cell: Cell, words: Words) -> Reply:
-    """SETEX and PSETEX."""
+    """Run SETEX (if `unit` is EX) or PSETEX (PX): set a value with a TTL."""
     cell.put(words[3], future_expiry(cell, words, unit, words[2]))
     return OK
 
@@ -169,7 +169,7 @@ def setrange(cell: Cell, words: Words) -> int:
 def each_key(
     function: StepFunction, writes: bool, combine: Join, session: Session, words: Words
 ) -> Plan:
-    """MGET, EXISTS, TOUCH, DEL and UNLINK."""
+    """Plan MGET, EXISTS, TOUCH, DEL or UNLINK: run `function` per key, `combine` the replies."""
     _check_count(len(words) - 1)
     return for_keys([Step(key, function, (), writes) for key in words[1:]], combine)
 

@@ -55,7 +55,7 @@ class Command(NamedTuple):
 
     @property
     def is_on_keys(self) -> bool:
-        """True if the command consists of steps on the keys at the positions `keys`."""
+        """True if the command reads or writes keys that are at fixed positions in its arguments."""
         return self.role in (Role.STEP, Role.PLAN) and self.keys != NO_KEYS
 
     def accepts(self, words: Words) -> bool:
@@ -77,7 +77,7 @@ def _evalsha(name: str, writes: bool) -> Command:
 
 
 def _command(session: Session, words: Words) -> Reply:
-    """Answer COMMAND, which describes this table."""
+    """Answer COMMAND, which describes the supported Redis commands."""
     session.budget.check_slow()
     names = [word.upper() for word in words[1:]]
     match names:

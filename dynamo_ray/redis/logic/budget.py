@@ -150,7 +150,7 @@ class Budget:
             self._check_turn(now)
 
     def check_slow(self) -> None:
-        """Raise OverBudget if this event-loop iteration has no time left for slow work."""
+        """Raise OverBudget if this event-loop iteration has run too long to start slow work."""
         self._check_turn(self._all.clock())
 
     def _check_turn(self, now: float) -> None:
@@ -160,7 +160,7 @@ class Budget:
             raise self._exceed("OVERLOADED", cause)
 
     def hold(self, reply: Any) -> None:
-        """Count the memory of a reply until `release`. Raises OverBudget."""
+        """Charge a reply's memory to this command until `release`. May raise OverBudget."""
         self.add_bytes(size_of(reply, MAX_BYTES))
         if self.held_bytes > MAX_BYTES:
             cause = f"the command or transaction needs a reply of more than {MAX_BYTES >> 20} MiB"
@@ -179,7 +179,7 @@ class Budget:
         self._all.held_bytes += count
 
     def add_script(self, cpu_s: float) -> None:
-        """Count the time of a script, which the clock misses because it runs in another process."""
+        """Charge a Lua script's CPU time, which was spent in a worker process, to this command."""
         self.script_s += cpu_s
         self._round_trips_s = min(self._round_trips_s + ROUND_TRIP_S, MAX_ROUND_TRIPS_S)
         self._add_time(cpu_s)

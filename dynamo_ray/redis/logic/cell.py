@@ -32,7 +32,7 @@ class Refusal(CommandError):
 
 
 class Write(NamedTuple):
-    """A write to a linearizable key. `expiry_ms` is a Unix time, 0 for never, or KEEP."""
+    """A write to a linearizable key. `expiry_ms` is a Unix time, 0 (never) or KEEP (unchanged)."""
 
     kind: Kind
     value: bytes | None = None
@@ -136,7 +136,7 @@ class Cell:
 
     @property
     def size(self) -> int:
-        """The length of the value as far as it is known. This never asks for a read."""
+        """The length of the key's value, or 0 if the value is absent or has not been read."""
         return len(self._value or b"")
 
     @property
@@ -174,8 +174,8 @@ class Cell:
     def offer(self, shortcut: Write) -> None:
         """Ask the replicas to run the command as the atomic operation `shortcut`, to save a read.
 
-        This stops the command, unless the key has been read already. Its reply is then the sum for
-        an ADD, and otherwise 1 or 0: whether the shortcut's condition was met.
+        Raises NeedsRead to do so, unless the key is already read or changed. The client then gets
+        the sum for an ADD, and otherwise 1 or 0 for whether the operation's condition was met.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:
@@ -222,7 +222,7 @@ class Cell:
         self._value, self._expiry_ms, self.is_changed, self._has_new_expiry = saved
 
     def write(self) -> Write:
-        """Return the operation that stores the changes if the key is still as it was read."""
+        """Return a write of the key's new state, conditional on the version read, if any."""
         if self._value is None:
             return Write(Kind.DELETE, None, self._condition)
         expiry_ms = self._expiry_ms if self._has_new_expiry else KEEP

@@ -75,7 +75,10 @@ class Job:
     _value_bytes: int = 0  # of a large value that the last run has made
 
     def run(self, cell: Cell) -> None:
-        """Run the commands and set `replies`, or raise NeedsRead. Only the last run is charged."""
+        """Run the commands on a key's state `cell` and set `self.replies`, or raise NeedsRead.
+
+        A repeated call first refunds the CPU time and memory that the previous call was charged.
+        """
         budget, saved, self.replies = self._budget, cell.save(), []
         if self._cost is not None:
             budget.refund(self._cost)
@@ -100,7 +103,7 @@ class Job:
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def end(self) -> None:
-        """Release the memory charged for the job's value, once that is written or dropped."""
+        """Stop counting the key's new value toward the memory limit, once written or dropped."""
         if self._value_bytes:
             self._budget.add_bytes(-self._value_bytes)
 

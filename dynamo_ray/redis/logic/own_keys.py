@@ -33,6 +33,6 @@ def may_be_own(key: bytes) -> bool:
 
 
 def is_own_with(key: bytes, value: bytes | None) -> bool:
-    """Return whether a key with an ambiguous name is internal, judging by its value."""
+    """Return whether both name and value have the format of dynamo_ray's internal data."""
     kind = kind_of(key)
     return kind is not None and value is not None and is_value_of(kind, value)

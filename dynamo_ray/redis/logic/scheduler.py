@@ -5,10 +5,11 @@
               ▲                                     └─► get ─► run ─► conditional write ──► replies
               └───────────────── the key has changed since the get ──────────┘
 
-Jobs that write a key take turns, and all that are waiting share the next turn. So a contended key
-costs one read and one write per turn, and this coordinator's clients never conflict with each
-other. A job is answered only when the write that includes it is acknowledged (rule
-conditional-commands).
+A job is one connection's commands (steps) on one key. A cell is a local copy of the key, and a
+shortcut is an atomic operation that needs no read. Jobs that write a key take turns, and all that
+are waiting share the next turn. So a contended key costs one read and one write per turn, and this
+coordinator's clients never conflict with each other. A job is answered only when the write that
+includes it is acknowledged (rule conditional-commands).
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Ask(NamedTuple):
 
 
 class KeyQueue:
-    """The jobs that wait to write a key, and the number of its operations in progress."""
+    """The Redis commands waiting to write one key, and a count of its operations in progress."""
 
     __slots__ = ("jobs", "open_rows")
 
@@ -62,7 +63,7 @@ class KeyQueue:
 
 
 class Scheduler:
-    """Batches Redis commands into reads and writes. Answered jobs are appended to `finished`."""
+    """Batches Redis commands into reads and writes, and lists answered commands in `finished`."""
 
     def __init__(self, client_id: bytes, limits: Limits) -> None:
         self.finished: list[Job] = []
@@ -83,7 +84,7 @@ class Scheduler:
         self._now, self._wall_ms = 0.0, 0
 
     def add(self, job: Job, writes: bool) -> None:
-        """Queue a job. `writes` says whether any of its steps may change the key."""
+        """Queue one connection's commands on one key. `writes` is True if any may change it."""
         key = job.steps[0].key
         if not 0 < len(key) <= self._limits.key_bytes:
             self._with_invalid_key.append(job)
@@ -97,7 +98,7 @@ class Scheduler:
             queue.jobs.append(job)
 
     def advance(self, now: float, wall_ms: int) -> list[Ask]:
-        """Return the requests to send now. Call it after other events, and at `wakes_at`."""
+        """Return the requests now due for the coordinator. Call after events and at `wakes_at`."""
         self._set_time(now, wall_ms)
         while self._with_invalid_key:
             # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
@@ -177,7 +178,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _without_read(self, key: bytes, job: Job) -> Row | None:
-        """Return an operation that runs the job without reading its key, if there is one."""
+        """Return an operation that runs `job`'s commands without first reading `key`, or None."""
         cell = Cell(key, self._limits, self._wall_ms)
         try:
             job.run(cell)
@@ -301,7 +302,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail an operation's jobs that are past their deadline. Return whether any is left."""
+        """Fail `row`'s timed-out commands with the error `text`. Return whether others remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

@@ -90,7 +90,7 @@ class Interpreter:
         return script
 
     def run(self, script: Any, keys: Words, arguments: Words, call: RunCommand) -> tuple[Exit, Any]:
-        """Run a script, whose commands go to `call`. Return how it ended, and the result."""
+        """Run a Lua script, with `call` serving its `redis.call`s. Return (status, result)."""
         if self._lua.get_memory_used() > MAX_GARBAGE_BYTES:
             self._collect_garbage()
         tables = self._lua.table_from(keys), self._lua.table_from(arguments)
@@ -129,10 +129,10 @@ class Interpreter:
         return self._values.from_reply(reply)
 
     def _wrap(self, function: Callable[..., Any]) -> Any:
-        """Return a Lua function that returns a success flag, and then a result or a message.
+        """Wrap a Python function for Lua, to return (true, result) or (false, error message).
 
-        Only Lua code may hit the limit on memory: lupa would abort or hang, also while it hands
-        over the result. So the limit is lifted for the call, and checked afterwards.
+        Lua's memory limit is lifted during the call and checked afterwards, because lupa (the Lua
+        binding) aborts or hangs if it hits the limit outside Lua code, even in passing the result.
         """
         set_max_memory, memory_used = self._lua.set_max_memory, self._lua.get_memory_used
 

@@ -38,8 +38,8 @@ class Inputs(NamedTuple):
 class Exit(IntEnum):
     """The outcome of a Lua script, as its worker process reports it.
 
-    The request is (CPU time left, source, Inputs or None to only compile). The answer is (outcome,
-    its result, the key's `Cell.save()` if it has changed, CPU time used).
+    A worker receives (CPU time left, source, Inputs or None to only compile). It answers with (this
+    outcome, reply or error text, the key's new state if it has changed, CPU time used).
     """
 
     DONE = auto()  # with the script's reply
@@ -61,7 +61,7 @@ LOADED_CODE = installed_code()
 
 
 class Channel:
-    """Messages on a socket. `on_silence` is called at each of its time-outs, and may raise."""
+    """Exchanges msgpack messages on a socket. Each time-out calls `on_silence`, which may raise."""
 
     def __init__(
         self, connected: socket.socket, on_silence: Callable[[], None] = lambda: None

@@ -31,7 +31,7 @@ class ScriptCommands:
         self._may_write = may_write
 
     def run(self, words: Words) -> Reply:
-        """Return a command's reply. Raises CommandError or NeedsRead."""
+        """Run a Lua script's `redis.call` and return the reply. Raises CommandError, NeedsRead."""
         command = COMMANDS.get(words[0].upper())
         if command is None:
             raise refusals.unknown(words)

@@ -128,7 +128,7 @@ class LuaValues:
 
 
 def _check_json_size(text: bytes) -> None:
-    """Raise MemoryError if decoding may take too much memory."""
+    """Raise MemoryError if decoding the JSON `text` may exceed the Lua worker's memory limit."""
     if len(text) * (JSON_MARK_BYTES + UNICODE_COPIES) > MAX_PROCESS_BYTES:
         marks = len(text) - len(text.translate(None, b"[{,:"))
         copies = ASCII_COPIES if text.isascii() and b"\\u" not in text else UNICODE_COPIES

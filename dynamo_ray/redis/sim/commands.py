@@ -45,7 +45,7 @@ class Channel(Protocol):
 
 @dataclass
 class RedisCommands:
-    """A Redis client. All clients share `_numbers`, so that every written value is unique."""
+    """A test client that sends random Redis commands. The shared `_numbers` make values unique."""
 
     _name: str
     _channel: Channel
@@ -112,7 +112,7 @@ class RedisCommands:
         one.end, one.shown = Outcome.DONE, b"%d" % total
 
     async def watch(self, one: ExactCall) -> None:
-        """Replace the value in a transaction, if it is still the one that was read after WATCH."""
+        """Run WATCH, GET and a transaction that SETs the key. Record the outcome in `one`."""
         await self._reply(("UNWATCH",), ("WATCH", one.key))
         one.watched = self._channel.now_us
         read = await self.run(self.get, one.key)

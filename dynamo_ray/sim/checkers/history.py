@@ -267,10 +267,10 @@ class History:
         return has_forgotten
 
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
-        """Return vector clocks that cover every write of `key` that does not count as lost.
+        """Return vector clocks that cover the writes of `key` that are stored or safely removed.
 
-        These are the clocks of `states`, plus the key's clock before each garbage collection,
-        provided that the versions left by that collection are themselves covered.
+        These are the clocks of the nodes' `states`, plus the key's clock before each garbage
+        collection whose surviving versions are covered too.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
@@ -336,9 +336,9 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that a new version replaced exactly the versions that its put was meant to.
+        """Check that a put replaced exactly the versions that its causal context calls for.
 
-        `seen` is the key's state before the put (rule put-modes).
+        `minted` records the new version, and `seen` is the key's earlier state (rule put-modes).
         """
         known: set[Dot] = set()
         if minted.context is None:

@@ -225,7 +225,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Remember a partition's in-memory states, since a snapshot may save unlogged ones."""
+        """Record a partition's in-memory data, as a snapshot may save writes that the log lacks."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -389,7 +389,7 @@ def has_seen(state: bytes, other: bytes) -> bool:
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
-    """Return whether a writer whose id starts with `prefix` added a version between two states."""
+    """Return whether a key's state `after` has a new version by a writer id with this `prefix`."""
     seen = decode(before).clock if before else EMPTY
     dots = [version.dot for version in decode(after).versions] if after else []
     return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

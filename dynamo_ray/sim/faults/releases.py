@@ -68,7 +68,7 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
 
 
 def is_old_format(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
-    """Return whether each row of this encoded view has as many fields as old releases expect."""
+    """Return whether an encoded membership view has just the fields that old releases expect."""
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
