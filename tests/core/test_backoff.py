@@ -17,7 +17,7 @@ def test_pauses_are_constant_without_a_maximum() -> None:
     assert [backoff.next_s(), backoff.next_s(), backoff.nth_s(9)] == [3, 3, 3]
 
 
-def test_numbered_pause_does_not_overflow_after_many_attempts() -> None:
+def test_backoff_pause_stays_at_its_maximum_even_for_the_millionth_attempt() -> None:
     assert [Backoff(1, 50, factor=3).nth_s(n) for n in (0, 2, 10**6)] == [1, 9, 50]
 
 
@@ -27,6 +27,6 @@ def test_jitter_takes_one_random_draw_per_pause_and_does_not_accumulate() -> Non
         assert backoff.next_s() == pause_s * same.uniform(0.5, 1.5)
 
 
-def test_time_limit_counts_from_the_first_check() -> None:
+def test_backoff_measures_elapsed_time_from_the_first_call_of_has_lasted() -> None:
     backoff = Backoff(1)
     assert [backoff.has_lasted(10, now) for now in (100, 109, 110)] == [False, False, True]

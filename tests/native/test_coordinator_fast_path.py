@@ -567,7 +567,7 @@ BEYOND = {
 
 @compiled
 @pytest.mark.parametrize("message", BEYOND.values(), ids=BEYOND)
-def test_fast_path_leaves_requests_over_a_limit_to_the_state_machine(
+def test_fast_path_passes_requests_over_a_size_limit_to_the_python_coordinator(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, message: Any
 ) -> None:
     """The coordinator must enforce the limit itself, because the test's nodes would not."""
@@ -732,7 +732,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
 
 @compiled
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
+def test_failed_allocation_closes_the_connection_to_a_node_unless_the_request_was_sent(
     clock: Clock,
 ) -> None:
     """If an unsent call left the connection open, the next call would reuse its id."""

@@ -133,7 +133,9 @@ def forgeries(token: bytes) -> list[bytes]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 4, 6])
-def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: int) -> None:
+def test_forged_context_token_is_refused_at_any_position_in_a_batch_put(
+    clock: Clock, count: int
+) -> None:
     """The C code verifies four contexts at a time."""
 
     def scenario(cluster: Cluster) -> None:

@@ -265,7 +265,7 @@ def test_fast_path_takes_only_canonical_states_and_contexts() -> None:
     assert min(outcomes.values()) > 2000, outcomes
 
 
-def test_key_stays_on_fast_path_when_different_replicas_assign_its_versions() -> None:
+def test_puts_to_a_key_stay_on_the_fast_path_when_replicas_take_turns_creating_versions() -> None:
     nodes = [Served(node, with_fast_path=True) for node in NODES]
     for turn, minter in enumerate(nodes * 2):
         minter.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"%d" % turn)))

@@ -240,7 +240,7 @@ def test_only_partitions_in_transfer_fall_back_to_python() -> None:
 
 
 @compiled
-def test_chunk_of_frames_gives_same_results_as_single_frames() -> None:
+def test_fast_path_gives_the_same_results_for_frames_received_together_or_one_by_one() -> None:
     """The fast path consumes a chunk up to the first non-simple, damaged or incomplete frame."""
     rng, all_taken = random.Random(3), 0
     for seed in range(30):
@@ -364,7 +364,7 @@ def test_fast_path_declines_requests_once_its_reply_buffer_is_full() -> None:
 
 
 @compiled
-def test_read_reply_is_flagged_if_the_partition_is_unowned_or_may_lack_data() -> None:
+def test_read_reply_is_flagged_incomplete_if_the_partition_is_unowned_or_may_lack_data() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     for doubted in (
         frozenset[int](),
@@ -393,7 +393,7 @@ def test_fast_path_skips_messages_that_expect_no_answer() -> None:
 
 
 @compiled
-def test_fast_path_skips_puts_to_keys_that_need_a_new_writer_id() -> None:
+def test_fast_path_leaves_a_put_to_python_if_the_key_needs_a_new_writer_id() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     for is_over in (True, False):
@@ -500,7 +500,7 @@ def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:
 
 
 @compiled
-def test_lazy_column_of_changes_behaves_like_a_list() -> None:
+def test_sequences_of_changed_keys_and_partitions_from_the_c_code_behave_like_lists() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(3)
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"value"))[HEADER_BYTES:])

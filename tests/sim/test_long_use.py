@@ -73,7 +73,7 @@ def _drifts(initial: float, values: list[float]) -> bool:
 @pytest.mark.parametrize(
     "values", [[1e-3, 1e-7], [2.5e-323, 2.5e-323], [0.0, 0.0], [inf, inf], [nan, nan]]
 )
-def test_drift_check_detects_a_float_that_decays_to_zero_or_overflows(values):
+def test_check_for_drifting_variables_detects_a_float_that_decays_to_zero_or_overflows(values):
     assert _drifts(1.0, values)
 
 
@@ -94,7 +94,7 @@ def test_no_memory_leaks_and_no_estimate_drifts_in_six_shortened_simulated_days(
 
 
 @pytest.mark.extended
-def test_long_run_reports_an_injected_leak_uncollected_keys_and_a_drifting_estimate(monkeypatch):
+def test_long_simulation_detects_injected_memory_leaks_and_a_variable_decaying_to_zero(monkeypatch):
     on_tick = CoordinatorServer.on_tick
 
     def decay(server):

@@ -67,7 +67,7 @@ def test_checker_reports_a_visible_duplicate_put_once_its_overwritten_original_a
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_duplicate_put_that_survives_an_overwrite_covering_its_put_id() -> None:
+def test_checker_reports_a_visible_duplicate_put_if_an_overwrite_recorded_its_put_id() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)

@@ -1094,7 +1094,7 @@ def test_failed_fsync_during_recovery_violates_no_invariant() -> None:
         assert result.ok, result.report()
 
 
-def test_graceful_stop_on_a_full_disk_may_leave_records_unlogged() -> None:
+def test_graceful_stop_that_cannot_flush_the_log_to_a_full_disk_violates_no_invariant() -> None:
     """A node that cannot log at its stop doubts its data after the restart, which is no error."""
     plan = replace(DISKS, durability="memory", operations=20)
     for seed in range(4):

@@ -122,7 +122,7 @@ def test_unanswered_put_has_unknown_outcome_if_the_second_coordinator_refuses_it
     assert code_of(attempts.on_reply(Refused(Code.FORBIDDEN, "not you"))) == Code.UNKNOWN
 
 
-def test_permanent_failure_after_lost_put_is_returned_unchanged() -> None:
+def test_put_retried_after_a_lost_connection_returns_the_permanent_error_of_the_retry() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -130,7 +130,7 @@ def test_permanent_failure_after_lost_put_is_returned_unchanged() -> None:
     assert attempts.on_reply(refused) == [Answered(refused)]
 
 
-def test_get_failure_after_lost_connection_is_returned_unchanged() -> None:
+def test_get_retried_after_a_lost_connection_returns_the_error_of_the_retry() -> None:
     attempts = Attempts(GET, ["c1", "c2"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_put_is_resent_for_deduplication_if_its_first_attempt_succeeds_during_a_retry(
+def test_put_that_succeeds_while_its_retry_is_pending_is_resent_with_the_retry_flag(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -186,7 +186,7 @@ def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refus
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_successful_put_is_not_resent_if_no_retry_can_leave_an_undetected_duplicate(
+def test_successful_put_is_not_resent_if_it_was_the_only_attempt_or_itself_a_retry(
     pool, request_
 ) -> None:
     attempts = Attempts(PUT, pool)
@@ -217,7 +217,7 @@ def test_failed_put_waits_for_the_answer_of_a_silent_coordinator() -> None:
         assert out == [Answered(end or unknown)]
 
 
-def test_permanent_failure_is_returned_despite_silent_coordinator() -> None:
+def test_permanent_error_of_a_retry_is_returned_without_awaiting_the_first_coordinator() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")
@@ -326,7 +326,7 @@ def test_unavailable_request_is_tried_at_only_two_coordinators() -> None:
         assert attempts.on_reply(poor) == [Answered(poor)]
 
 
-def test_unavailable_put_is_not_retried_where_it_was_tried_before() -> None:
+def test_put_that_fails_as_unavailable_is_not_retried_at_a_coordinator_already_tried() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     attempts.on_reply(BUSY)
@@ -364,7 +364,9 @@ def test_third_coordinator_is_tried_if_one_is_silent_and_one_fails() -> None:
 
 
 @pytest.mark.parametrize("last", ["lost", "silent", "late", "unreadable"])
-def test_retried_put_keys_end_unknown_without_a_second_answer(last: str) -> None:
+def test_unanswered_retry_of_a_key_makes_a_put_outcome_unknown_and_a_get_unavailable(
+    last: str,
+) -> None:
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)
     found = GetDone([None, None], [b"", b""], False, (siblings, UNAVAILABLE._replace(index=1)))
     stored = PutDone([None, None, b"M"], found.failures)
@@ -383,7 +385,7 @@ def test_retried_put_keys_end_unknown_without_a_second_answer(last: str) -> None
         assert codes == [Code.TOO_MANY_SIBLINGS, end]
 
 
-def test_unavailable_keys_end_overloaded_if_next_coordinator_is_busy() -> None:
+def test_unavailable_key_is_reported_as_overloaded_if_its_retry_is_refused_for_overload() -> None:
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)
     attempts = Attempts(THREE, ["c1", "c2", "c3"])
     attempts.start()
@@ -413,7 +415,7 @@ _turns = st.one_of(
 
 @pytest.mark.extended
 @given(st.lists(_turns, max_size=12), st.integers(1, 4), st.randoms())
-def test_batch_key_that_may_have_been_applied_never_ends_as_failed(
+def test_batch_put_never_reports_a_definite_failure_for_a_key_that_it_may_have_written(
     turns: list[Any], count: int, chance: Any
 ) -> None:
     """In any order of answers, each key's result agrees with what the coordinators did."""
@@ -487,7 +489,7 @@ def test_possibly_applied_linearizable_write_is_resent_with_the_retry_flag() -> 
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_failed_condition_is_not_final_while_another_attempt_is_in_flight() -> None:
+def test_client_awaits_its_pending_retry_if_the_first_attempt_fails_the_write_condition() -> None:
     """c2 may still apply the write after c1 has found that its condition does not hold."""
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
@@ -505,7 +507,7 @@ def test_linearizable_write_is_unknown_if_other_attempt_is_not_answered() -> Non
     assert [failure.code for failure in answered.reply.failures] == [Code.UNKNOWN]
 
 
-def test_failed_condition_is_returned_at_once_if_it_answers_a_retry_or_the_only_attempt() -> None:
+def test_unmet_write_condition_is_returned_at_once_from_a_retry_or_from_a_sole_attempt() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")

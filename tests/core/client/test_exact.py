@@ -58,7 +58,7 @@ def test_write_whose_reply_is_lost_is_not_repeated_with_a_new_id() -> None:
     assert retried == {Code.OVERLOADED, Code.EXPIRED, Code.NOT_READY, Code.OTHER_EPOCH}
 
 
-def test_resent_write_gets_its_first_result_although_later_writes_have_ended() -> None:
+def test_resent_increment_returns_its_original_result_even_after_later_increments() -> None:
     client, owner = ExactClient(ME), Owner()
     columns = *zip(ADD), client.begin(1, NOW)
     owner.run(client.request(columns))
@@ -85,14 +85,14 @@ def test_client_with_a_wrong_clock_succeeds_at_its_second_attempt() -> None:
             assert [add(client, owner, wall_ms, is_corrected=own) for _ in "12"] == [None, b"1"]
 
 
-def test_client_keeping_its_own_time_corrects_ids_only_for_writes_refused_for_clock_skew() -> None:
+def test_keeps_own_time_option_stamps_new_writes_with_local_time_despite_known_skew() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + HOUR)
     assert add(client, ahead, NOW) is None
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_clock_skew_correction_survives_the_refusal_of_an_uncorrected_operation_id() -> None:
+def test_client_keeps_its_learned_clock_offset_if_a_write_with_local_time_is_refused() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
@@ -107,7 +107,7 @@ def test_ids_stay_unique_if_the_clock_is_set_back_to_the_same_time_twice() -> No
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_late_reply_does_not_mark_a_pending_write_as_finished_after_the_clock_goes_back() -> None:
+def test_pending_write_stays_pending_if_the_clock_goes_back_and_an_earlier_write_ends() -> None:
     client = ExactClient(ME, keeps_own_time=True)
     earlier = client.start([ADD], NOW)
     client.on_time(NOW + 5000)
@@ -120,7 +120,7 @@ def test_late_reply_does_not_mark_a_pending_write_as_finished_after_the_clock_go
 BROKEN_RULES = {
     "ids of an earlier client id end those of the current one": (
         (IdGenerator, "has_made", lambda *_: True),
-        test_late_reply_does_not_mark_a_pending_write_as_finished_after_the_clock_goes_back,
+        test_pending_write_stays_pending_if_the_clock_goes_back_and_an_earlier_write_ends,
     ),
     "unknown outcomes are retried": (
         (exact, "may_retry", lambda code, is_write: True),
@@ -128,7 +128,7 @@ BROKEN_RULES = {
     ),
     "open ids are reported as ended": (
         (IdGenerator, "settled_ms", property(lambda self: self._latest_ms)),
-        test_resent_write_gets_its_first_result_although_later_writes_have_ended,
+        test_resent_increment_returns_its_original_result_even_after_later_increments,
     ),
     "ids never end": (
         (ExactClient, "end", lambda *_: None),
@@ -140,7 +140,7 @@ BROKEN_RULES = {
     ),
     "any refusal sets the corrected time back": (
         (ExactClient, "on_reply", lambda c, done, ms, _: c._corrected.learn(done.clock, ms, True)),
-        test_clock_skew_correction_survives_the_refusal_of_an_uncorrected_operation_id,
+        test_client_keeps_its_learned_clock_offset_if_a_write_with_local_time_is_refused,
     ),
     "the client id stays when the clock is set back": (
         (exact, "IdGenerator", lambda _: IdGenerator(ME)),
@@ -172,7 +172,7 @@ def test_batches_are_limited_by_their_keys_and_their_bytes() -> None:
     assert [len(queue.take()) for _ in range(4)] == [MAX_KEYS, 2, 1, 0]
 
 
-def test_batch_queue_spaces_out_batches_and_stops_at_its_in_flight_limit() -> None:
+def test_client_delays_its_next_batch_and_sends_none_if_too_many_batches_are_in_flight() -> None:
     queue, times = BatchQueue(BatchPolicy(10**6, 3, 2, 1.0), Limits()), []
     for now in (5.0, 5.5, 6.0):
         batch = queue.on_sent([b"k"], now)

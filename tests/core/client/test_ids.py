@@ -37,7 +37,7 @@ def test_id_generator_with_a_slow_clock_keeps_the_offset_learned_from_the_cluste
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
-def test_operation_id_timestamps_do_not_drift_when_replies_echo_them() -> None:
+def test_id_generator_does_not_advance_its_time_when_a_reply_repeats_its_own_timestamp() -> None:
     clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)
@@ -45,7 +45,7 @@ def test_operation_id_timestamps_do_not_drift_when_replies_echo_them() -> None:
     assert time_of(id_) == 50
 
 
-def test_finished_before_timestamp_is_the_start_of_the_oldest_open_operation() -> None:
+def test_id_generator_tracks_the_start_time_of_the_oldest_unfinished_operation() -> None:
     clock = IdGenerator(ME)
     slow, quick, more = clock.begin(10, 1), clock.begin(20, 2), clock.begin(20, 1)
     clock.end(quick)

@@ -35,7 +35,7 @@ def test_clients_spread_evenly_over_the_coordinators():
     assert len(used) == 30 and max(used.values()) < 1.2 * 1500 * 4 / 30
 
 
-def test_client_measures_every_zone_and_keeps_the_nearest():
+def test_client_selects_the_zone_whose_coordinator_has_the_shortest_round_trip():
     client = client_of(coordinators(10, zones=10))
     for now in range(6):
         near, far, _ = client.choose(now)
@@ -65,7 +65,7 @@ def test_client_tries_every_coordinator_in_an_outage_and_later_returns_to_the_fi
     assert client.choose(20 + AVOID_S) == first
 
 
-def test_routing_by_key_depends_on_the_rate_of_operations_not_their_total():
+def test_client_uses_extra_coordinators_only_while_its_operation_rate_is_high():
     client = client_of(coordinators(30), "h0")
     client.choose(0)
     assert not any(client.on_operations(BUSY_RATE * 4, now) for now in range(1000))
@@ -81,7 +81,7 @@ def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
     assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
-def test_locality_is_ignored_on_one_machine_or_with_an_earlier_release():
+def test_client_ignores_locality_if_all_coordinators_share_a_machine_or_one_names_none():
     records = coordinators(3)
     assert are_spread(records)
     assert not are_spread([*records, record("c9")])

@@ -81,7 +81,7 @@ def test_refusals_of_requests_in_flight_halve_the_window_only_once() -> None:
     assert window.size == MIN_SIZE
 
 
-def test_single_request_may_always_be_sent() -> None:
+def test_congestion_window_admits_a_request_of_any_size_if_nothing_is_in_flight() -> None:
     window = CongestionWindow(0.5)
     assert window.has_room(100 * MAX_SIZE)
     window.on_sent(1)

@@ -30,14 +30,14 @@ def test_results_of_a_split_fetch_are_joined_in_key_order() -> None:
     assert not joined(message, Fetched([b"1", None]), Fetched([b"2"], False)).complete
 
 
-def test_split_merge_succeeds_only_if_all_parts_succeed() -> None:
+def test_replication_message_split_among_nodes_succeeds_only_if_every_part_succeeds() -> None:
     message = Merge(KEYS, [0, 1, 0], [b"s"] * 3)
     assert joined(message, Merged(), Merged()) == Merged()
     assert joined(message, Merged(), REFUSED) == LOST
     assert joined(message, REFUSED, REFUSED) == REFUSED
 
 
-def test_part_of_a_split_message_can_be_split_again() -> None:
+def test_replies_are_combined_in_key_order_after_a_batch_read_is_split_twice() -> None:
     combined = CombinedReply(Send(b"A" * 8, Fetch(KEYS, [0, 1, 0])))
     combined.add([FIRST, SECOND])
     parts = [Part([row], b"C" * 8, None, b"") for row in (0, 2)]

@@ -83,7 +83,7 @@ def test_concurrency_limit_for_a_single_client_scales_with_node_throughput(pace:
     assert depth.has_room == (depth.in_progress < depth.size)
 
 
-def test_average_response_time_follows_recent_answers() -> None:
+def test_moving_average_of_response_times_converges_to_the_recent_response_time() -> None:
     depth = ConcurrencyLimit()
     for took_s in (3.0, 0.5):
         for _ in range(100):

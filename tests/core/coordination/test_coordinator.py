@@ -202,7 +202,7 @@ def test_coordinator_paused_past_the_replication_grace_period_sends_nothing_more
     assert reply(at, mint, MINTED, now=10_000.0) == []
 
 
-def test_copy_to_fallback_replica_times_out_before_the_operation_ends() -> None:
+def test_timeout_of_a_late_hinted_write_ends_within_the_puts_replication_grace_period() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -279,7 +279,7 @@ BEGIN_S = 2 * DEFAULT_P99_S
 LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
 
 
-def test_initial_write_has_a_short_timeout_if_another_owner_can_be_tried() -> None:
+def test_put_gives_each_owner_a_short_timeout_except_the_last_owner_it_can_try() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert mint.timeout_s == BEGIN_S
@@ -389,7 +389,7 @@ def exchanged(at: Coordinator, node: bytes, ring: Ring = GIVEN) -> list[Any]:
     return at.on_exchanged(node, 0.1, WALL)
 
 
-def test_request_carries_the_epoch_of_its_keys_owners() -> None:
+def test_request_to_a_node_carries_the_current_ring_epoch_of_the_keys_partition() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert mint.epoch == ROUTING.ring.epoch_of(PARTITION)
@@ -430,7 +430,7 @@ def without(node: bytes, replacement: bytes) -> Ring:
     return replace(ROUTING.ring, slots=slots, members=members)
 
 
-def test_copy_at_a_replaced_owner_is_sent_to_its_replacement() -> None:
+def test_pending_put_is_replicated_to_the_replacement_of_the_owner_that_stored_it() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
     second, _ = reply(at, mint, MINTED)
@@ -455,7 +455,7 @@ def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
             assert again.node == SPARES[0]
 
 
-def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
+def test_batch_get_is_rerouted_per_key_if_its_partitions_move_at_different_times() -> None:
     """The partitions of the two keys move at different times while the get is in flight."""
     both = ring_with(SPARES[0], *OWNERS[1:], of=partition_of(TWIN, 16), ring=GIVEN)
     at = coordinator()
@@ -514,7 +514,7 @@ def test_batch_put_is_split_if_retried_after_a_ring_change() -> None:
     assert at.in_flight == 2
 
 
-def test_possibly_applied_put_has_unknown_outcome_after_it_was_split() -> None:
+def test_possibly_applied_batch_put_keeps_its_unknown_outcome_if_a_ring_change_splits_it() -> None:
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     at.on_ring(GIVEN, 0.1, WALL)
@@ -557,7 +557,7 @@ def test_ring_change_does_not_split_a_batch_put_while_its_first_try_may_succeed(
     assert at.in_flight == 1
 
 
-def test_batch_put_is_split_by_new_owners_once_its_first_attempt_has_failed() -> None:
+def test_batch_put_is_regrouped_by_the_new_ring_once_its_pending_first_attempt_fails() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     of_twin, of_k = at.on_failure(first.call, True, 0.2, WALL)
@@ -579,7 +579,7 @@ def test_batch_put_is_split_after_a_ring_change_once_no_node_accepts_the_whole_b
     assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
 
 
-def test_split_put_keeps_its_deadline_and_leaves_other_keys_alone() -> None:
+def test_batch_put_split_by_a_ring_change_times_out_on_time_for_unanswered_keys_only() -> None:
     at = coordinator(w=1)
     keys = keys_of_different_routes(2)
     other = next(key for key in keys if ROUTING.ring.owners(partition_of(key, 16)) != OWNERS)
@@ -595,7 +595,7 @@ def test_split_put_keeps_its_deadline_and_leaves_other_keys_alone() -> None:
     assert done.contexts[0] is None and None not in done.contexts[1:]
 
 
-def test_split_put_reaches_a_new_owner_outside_its_original_preference_list() -> None:
+def test_batch_put_reaches_the_new_owner_of_a_moved_key_if_all_old_owners_fail() -> None:
     """All original owners are suspected or refuse, but the new owner of one key is healthy."""
     at = coordinator(w=1)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
@@ -606,7 +606,7 @@ def test_split_put_reaches_a_new_owner_outside_its_original_preference_list() ->
     assert (of_twin.node, of_k.node) == (OWNERS[0], SPARES[0])
 
 
-def test_refused_copy_is_not_resent_after_the_operation_has_ended() -> None:
+def test_replication_refused_for_a_ring_mismatch_is_not_retried_after_the_put_expires() -> None:
     """The coordinator is paused for a minute during the view exchange (rule joint-removal)."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
@@ -626,7 +626,7 @@ def test_refused_hedged_write_is_not_retried_once_the_original_succeeded() -> No
     assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
 
 
-def test_stored_batch_is_not_split_when_its_hedged_duplicate_is_refused() -> None:
+def test_stored_batch_put_is_not_resent_if_its_hedged_write_met_a_ring_mismatch() -> None:
     at = coordinator()
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
@@ -648,7 +648,7 @@ def test_late_refusal_by_a_suspected_owner_does_not_cause_the_put_to_be_resent()
     assert exchanged(at, OWNERS[0]) == []
 
 
-def test_split_put_tries_slow_nodes_last() -> None:
+def test_batch_put_split_by_a_ring_change_still_tries_slow_nodes_last() -> None:
     at = coordinator()
     ask(at, put_of(keys=[b"k"]))
     (_,) = at.on_wake(LATE_S, WALL, never_heard)
@@ -721,7 +721,7 @@ def test_node_that_gets_no_more_writes_does_not_stay_flagged_as_slow(
     assert not at.speculation.slow
 
 
-def test_fast_path_counts_large_read_results_toward_the_clients_fair_share() -> None:
+def test_client_that_reads_large_values_is_allowed_fewer_reads_on_the_fast_path() -> None:
     at, large = coordinator(), state(version(dot("a", 1), bytes(100_000)))
     at.on_request("client", GET, 1.0, 0.0, WALL, "reader")  # remains open
     for fetch in at.on_request("client", GET, 1.0, 0.0, WALL, "reader"):
@@ -732,7 +732,7 @@ def test_fast_path_counts_large_read_results_toward_the_clients_fair_share() -> 
     assert at.allowance("reader", 0.1).requests == 0 < at.allowance("other", 0.1).requests
 
 
-def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
+def test_requests_that_one_node_refused_for_a_ring_mismatch_share_one_view_exchange() -> None:
     at = coordinator()
     (one,), (other,) = ask(at, put_of(keys=[b"k"])), ask(at, put_of(keys=[b"k"]), to="other")
     assert reply(at, one, OTHER) == [ExchangeViews(OWNERS[0])]
@@ -741,7 +741,7 @@ def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
     assert at.on_exchanged(OWNERS[0], 0.1, WALL) == []
 
 
-def test_get_sends_nothing_after_a_view_exchange_that_outlasts_it() -> None:
+def test_finished_get_is_not_resent_when_its_membership_view_exchange_completes() -> None:
     at = coordinator()
     first, *others = ask(at, GET)
     assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
@@ -752,7 +752,7 @@ def test_get_sends_nothing_after_a_view_exchange_that_outlasts_it() -> None:
     assert exchanged(at, OWNERS[0]) == [] and at.in_flight == 0
 
 
-def test_retries_at_a_node_with_another_ring_are_limited() -> None:
+def test_put_moves_to_the_next_owner_after_repeated_refusals_for_a_ring_mismatch() -> None:
     at = coordinator()
     (call,) = ask(at, put_of(keys=[b"k"]))
     for _ in range(TRIES - 1):

@@ -92,7 +92,9 @@ def test_delayed_read_repair_copies_a_version_from_a_fallback_replica_to_an_owne
 
 
 @pytest.mark.parametrize(("size", "most"), [(1000, 10), (1, BATCH_KEYS)])
-def test_all_delayed_keys_are_read_in_batches_that_fit_a_reply(size: int, most: int) -> None:
+def test_delayed_read_repair_rereads_all_its_keys_in_batches_of_bounded_size(
+    size: int, most: int
+) -> None:
     delayed = DelayedRepairs(batch_bytes=20_000)
     for number in range(3 * BATCH_KEYS):
         delayed.add(b"%d" % number, 30_000 if number == 0 else size)

@@ -79,7 +79,7 @@ def test_linearizable_write_is_answered_by_its_first_owner() -> None:
     assert at.requests.in_flight == 0 and at.reply(1, DONE) == []
 
 
-def test_failed_condition_is_returned_at_once_if_the_request_was_never_retried() -> None:
+def test_unmet_write_condition_is_returned_at_once_if_the_write_was_never_retried() -> None:
     at = Coordinating()
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(1, REFUSED) == expected
@@ -100,7 +100,7 @@ def test_linearizable_write_is_retried_with_retry_flag_after_lost_owner() -> Non
     assert at.reply(1, failed(Code.UNKNOWN)) == [to_node(B, 2, again=True)]
 
 
-def test_failed_condition_is_not_final_while_a_retry_is_in_flight() -> None:
+def test_unmet_write_condition_is_not_returned_to_the_client_while_a_retry_is_in_flight() -> None:
     """A's refusal is not final, because the retry at B may still apply the write."""
     at = Coordinating()
     asked = at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
@@ -109,21 +109,21 @@ def test_failed_condition_is_not_final_while_a_retry_is_in_flight() -> None:
     assert at.reply(2, DONE) == to_client(versions=[5], clock=7)
 
 
-def test_success_is_final_even_if_reported_by_a_suspected_owner() -> None:
+def test_linearizable_write_succeeds_at_once_if_a_suspected_owner_reports_success() -> None:
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(1, DONE) == to_client(versions=[5], clock=7)
     assert at.reply(2, REFUSED) == []
 
 
-def test_failed_condition_that_the_owners_stored_is_final() -> None:
+def test_unmet_write_condition_reported_by_a_retry_is_returned_to_the_client_at_once() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(2, REFUSED) == expected
 
 
-def test_failed_condition_is_final_once_no_retry_is_in_flight() -> None:
+def test_unmet_write_condition_is_returned_to_the_client_once_no_retry_is_in_flight() -> None:
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(2, CLOSED) == [to_node(C, 3, again=True)]
@@ -192,7 +192,7 @@ def test_possibly_applied_linearizable_write_has_unknown_outcome_not_unavailable
     assert at.requests.in_flight == 0 and at.requests.wakes_at() is None
 
 
-def test_timed_out_linearizable_write_has_an_unknown_outcome_only_if_it_may_have_started() -> None:
+def test_timed_out_linearizable_write_is_unavailable_unless_an_owner_may_have_started_it() -> None:
     at = Coordinating()
     assert at.requests.on_tick(0.9, WALL) == []
     unknown = to_client(failures=(Failure(0, Code.UNKNOWN, 2, 0),))
@@ -296,7 +296,7 @@ def test_oversized_reply_leaves_the_outcome_of_a_linearizable_write_unknown() ->
     assert answer.message.failures == (Failure(0, Code.TOO_LONG, 0, 0),)
 
 
-def test_values_of_refused_keys_are_omitted_from_too_long_answers() -> None:
+def test_reply_to_failed_conditional_writes_omits_the_current_values_if_too_large() -> None:
     held = [b"there", b"there"]
     for most, values in ((10, held), (9, [None, None])):
         at = Coordinating(replace(put_of(KEY, KEY), values=[b"v", b"v"]), batch_bytes=most)

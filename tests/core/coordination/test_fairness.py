@@ -87,7 +87,7 @@ def test_large_batch_is_interleaved_with_requests_of_other_clients() -> None:
     assert order == ["long", "other", "long", "long"] and at.next() is long
 
 
-def test_fair_queue_resets_credits_once_it_is_empty() -> None:
+def test_fair_queue_forgets_the_past_usage_of_clients_once_it_is_empty() -> None:
     at = FairQueue()
     ask(at, "busy")
     turns(at, 100 * QUANTUM)
@@ -123,7 +123,7 @@ def test_expired_requests_leave_the_queue_and_the_rest_keeps_order() -> None:
     assert at.late(1.5) == [] and turns(at, 1) == [1, 3, 5]
 
 
-def test_client_is_within_its_fair_share_until_it_uses_its_part_of_the_limit() -> None:
+def test_fair_share_of_each_of_two_clients_is_half_of_the_in_flight_limit() -> None:
     at = FairQueue()
     for _ in range(60):
         at.on_begun("busy")
@@ -168,7 +168,7 @@ def test_fair_queue_serves_every_request_and_keeps_each_clients_order(
         assert mine == sorted(mine)
 
 
-def test_coordinator_assumes_several_clients_for_a_while_after_a_new_one_appears() -> None:
+def test_fair_queue_counts_as_shared_for_a_while_after_a_request_from_a_different_client() -> None:
     at = FairQueue()
     assert not at.is_shared(None, 1.0) and not at.is_shared(None, 2.0)
     assert at.is_shared("b", 3.0) and at.is_shared("b", 2.9 + SHARED_FOR_S)

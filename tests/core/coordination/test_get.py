@@ -213,7 +213,7 @@ def test_get_without_a_quorum_at_its_deadline_is_flagged_possibly_stale() -> Non
     assert get.closed and get.on_fetched(C, Fetched([OLD])) == []
 
 
-def test_get_without_any_answer_at_its_deadline_is_unknown() -> None:
+def test_get_that_no_owner_answers_by_its_deadline_fails_with_the_error_code_unknown() -> None:
     """No owner is suspected, so the get has timed out rather than found them unavailable."""
     get = new_get()
     get.start()

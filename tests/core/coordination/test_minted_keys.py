@@ -41,7 +41,7 @@ def test_new_versions_go_to_the_other_owners_and_causal_contexts_to_the_caller()
     ("code", "maybe_applied", "told"),
     [(MANY, False, MANY), (ELSE, False, ELSE), (ELSE, True, int(Code.UNKNOWN))],
 )
-def test_refused_key_does_not_fail_its_batch_and_has_an_unknown_outcome_if_possibly_written(
+def test_key_that_a_node_refuses_fails_without_failing_the_rest_of_the_batch_put(
     code: int, maybe_applied: bool, told: int
 ) -> None:
     states: list[Any] = [STATES[0], None, STATES[2]]
@@ -71,7 +71,7 @@ def test_version_from_a_late_reply_to_a_put_is_merged_with_that_of_the_first_rep
     assert it.outcome(Code.OK, 2, 2, "").contexts == [merge(CLOCKS[0], clock_of(late)), *CLOCKS[1:]]
 
 
-def test_late_reply_to_a_hedged_batch_put_is_merged_into_the_matching_key() -> None:
+def test_versions_in_the_slower_reply_to_a_hedged_batch_put_are_merged_key_by_key() -> None:
     refused: list[Any] = [None, *STATES[1:]]
     it = made(Minted(refused, [None, *CLOCKS[1:]], [MANY, 0, 0]))
     late = state(version(dot("b", 1), b"v"))

@@ -118,7 +118,7 @@ def test_versions_that_two_nodes_assigned_to_one_put_are_merged_and_replicated()
     assert put.on_minted(A, MINTED) == []  # a duplicate answer is ignored
 
 
-def test_second_version_of_a_hedged_put_reaches_fallback_replica_and_context() -> None:
+def test_hedged_put_applied_twice_replicates_both_versions_and_returns_their_joint_clock() -> None:
     put = new_put(C, w=3)
     put.start()
     assert put.on_late(A) == [Send(B, AGAIN)]
@@ -165,7 +165,7 @@ def test_put_waits_for_a_slow_owner_if_all_other_nodes_have_refused() -> None:
     assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
-def test_refused_hedged_write_has_unknown_outcome_while_the_original_is_pending() -> None:
+def test_put_has_unknown_outcome_if_its_hedge_is_refused_while_its_first_try_is_pending() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -173,7 +173,7 @@ def test_refused_hedged_write_has_unknown_outcome_while_the_original_is_pending(
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_owner_counts_toward_w_by_replication_after_refusing_the_initial_write_as_expired() -> None:
+def test_owner_that_refused_a_put_as_expired_counts_toward_w_once_it_stores_a_copy() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -207,7 +207,7 @@ def test_second_version_of_a_hedged_put_is_replicated_even_after_the_answer() ->
     assert put.closed
 
 
-def test_answered_put_is_finished_once_its_hedged_write_fails() -> None:
+def test_fully_replicated_put_stays_open_until_its_pending_hedged_request_fails() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -339,7 +339,7 @@ def test_put_refused_by_the_only_node_that_got_it_fails_with_that_nodes_reason()
     assert put.closed
 
 
-def test_put_that_loses_its_quorum_after_one_copy_has_unknown_outcome_at_once() -> None:
+def test_put_stored_by_one_owner_reports_an_unknown_outcome_once_w_becomes_unreachable() -> None:
     put = new_put(w=3, strict=True)
     put.start()
     put.on_minted(A, MINTED)
@@ -377,7 +377,7 @@ def test_owner_that_falls_silent_and_then_fails_gets_one_fallback_replica() -> N
     assert put.on_failure(B, True, MERGE) == []
 
 
-def test_put_that_expires_unstarted_at_suspected_nodes_ends_as_overloaded() -> None:
+def test_put_fails_as_overloaded_if_every_owner_refuses_it_as_expired_or_overloaded() -> None:
     put = new_put(spares=())
     put.start()
     assert put.on_suspected(A) == [Send(B, AGAIN)]
@@ -407,7 +407,7 @@ def test_merge_refused_for_load_is_retried_with_growing_pauses(code: Code) -> No
     assert not put.has_deferred
 
 
-def test_refused_merge_is_not_retried_after_the_put_is_answered() -> None:
+def test_replication_to_an_overloaded_owner_is_not_retried_once_the_put_has_succeeded() -> None:
     put = new_put(spares=())
     put.start()
     put.on_minted(A, MINTED)
@@ -470,7 +470,7 @@ def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
-def test_fallback_replica_is_reused_for_another_owner_once_its_own_owner_answers(
+def test_fallback_replica_may_substitute_for_a_second_owner_once_the_first_has_the_put(
     event: Any,
 ) -> None:
     put = new_put(w=3, spares=(D,))
@@ -514,7 +514,7 @@ def test_fallback_replica_that_refuses_is_followed_by_the_next_fallback_replica(
     assert put.on_refused(E, Code.HINTS_FULL) == [ended(Code.UNKNOWN, 2, w=3)]
 
 
-def test_owner_that_fails_after_the_answer_still_gets_a_fallback_replica() -> None:
+def test_put_sends_a_hinted_copy_if_an_owner_fails_after_the_client_was_answered() -> None:
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)

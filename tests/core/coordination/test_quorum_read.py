@@ -77,7 +77,7 @@ def test_quorum_read_waits_for_the_third_reply_if_the_first_two_differ(odd: Fetc
     assert outcome(odd, fetched(), fetched()) == to_client(versions=[5], values=[b"value"])
 
 
-def test_pending_quorum_read_falls_back_to_paxos_at_a_tick_only_if_replies_differ() -> None:
+def test_timer_switches_a_pending_quorum_read_to_paxos_only_if_the_replies_differ() -> None:
     requests, _ = begin()
     requests.on_reply(1, fetched(), 0.05, WALL)
     assert requests.on_tick(0.06, WALL) == []
@@ -105,6 +105,6 @@ def test_failed_quorum_read_falls_back_to_paxos_once(replies: list[Any]) -> None
     assert outcome(*replies) == TO_PROPOSER
 
 
-def test_suspected_owner_ends_the_quorum_read() -> None:
+def test_quorum_read_falls_back_to_paxos_when_an_owner_becomes_suspected() -> None:
     requests, _ = begin()
     assert requests.on_suspected(frozenset([B]), frozenset([B]), 0.1, WALL) == TO_PROPOSER

@@ -66,7 +66,7 @@ def test_keys_are_grouped_by_preference_list() -> None:
     assert mint_of(request, 1).put_ids == [bytes([1]) * 16]
 
 
-def test_reply_combines_all_groups_after_the_last_has_ended() -> None:
+def test_batch_put_combines_the_results_from_all_its_preference_lists_into_one_reply() -> None:
     x, y = keys_of_different_routes(2)
     request = PutRequest(put_of(keys=[x, y, x]), ROUTING)
     clock = seen(dot("a", 1))
@@ -83,7 +83,7 @@ def test_reply_combines_all_groups_after_the_last_has_ended() -> None:
     ] == [clock, clock, None]
 
 
-def test_a_bad_key_a_big_value_and_a_forged_context_fail_alone() -> None:
+def test_batch_put_fails_only_the_entries_with_an_invalid_key_value_or_context() -> None:
     keys = [b"", b"far too long", b"big", b"forged", b"good"]
     values = [b"v", b"v", bytes(11), b"v", None]
     other = KEYS.token(b"other", seen(dot("a", 1)))
@@ -150,7 +150,7 @@ def test_get_of_a_missing_key_returns_a_signed_empty_context() -> None:
     assert KEYS.open(b"k", done.macs[0] + EMPTY_CLOCK) == EMPTY_CLOCK
 
 
-def test_an_expired_value_does_not_leave_the_coordinator() -> None:
+def test_coordinator_strips_an_expired_value_from_its_reply_to_a_get() -> None:
     expiring = version(dot("a", 1), b"secret")._replace(expiry_ms=NOW, put_id=bytes(16))
     assert reply_of(state(expiring), NOW - 1).states == [state(expiring)]
     done = reply_of(state(expiring), NOW)
@@ -182,7 +182,7 @@ def test_only_keys_that_missed_the_read_quorum_are_flagged_possibly_stale() -> N
     assert asked(z=none, x=whole, y=whole).degraded is False
 
 
-def test_request_is_refused_whole_if_all_groups_are_overloaded() -> None:
+def test_batch_gets_a_single_overload_error_only_if_every_key_fails_as_overloaded() -> None:
     """The reply is that of an overloaded coordinator, which every client retries automatically."""
     x, y = keys_of_different_routes(2)
     busy, done = Failure(0, Code.OVERLOADED, 2, 0, "busy"), seen(dot("a", 1))

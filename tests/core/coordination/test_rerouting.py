@@ -80,7 +80,7 @@ def test_message_is_split_if_its_keys_now_have_different_owners() -> None:
     assert [part.node for part in reroute(now, BEFORE, C, message) or ()] == [C, D]
 
 
-def test_message_is_not_rerouted_if_any_part_has_no_target() -> None:
+def test_batch_is_not_rerouted_after_a_ring_change_if_any_key_has_no_node_to_go_to() -> None:
     assert reroute(ring((A, B, C), (A, C, D)), BEFORE, B, merge(0, 1)) is None
 
 

@@ -101,7 +101,7 @@ def test_zone_of_an_unreachable_owner_is_free_for_its_fallback_replica() -> None
     assert StandIns(placed(**zones)).next_for(A) == E
 
 
-def test_unused_zone_suits_a_fallback_replica_as_well_as_the_failed_owners_zone() -> None:
+def test_fallback_replica_may_be_in_any_zone_without_a_copy_not_just_the_failed_owners() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "w", "F": "x"}
     assert pair_stand_ins(placed(A, **zones)) == ((A, E),)
 

@@ -94,7 +94,7 @@ def test_suspected_node_no_longer_counts_as_slow() -> None:
     assert speculation.slow == frozenset()
 
 
-def test_late_timer_at_the_coordinator_flags_no_node_as_slow() -> None:
+def test_node_is_not_flagged_as_slow_just_because_the_coordinators_timer_fired_late() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     assert speculation.late(5.0, never_heard) == [] and speculation.slow == frozenset()
@@ -116,7 +116,7 @@ def test_hedged_writes_stay_within_their_budget(wanted: list[bool]) -> None:
     assert speculation.has_budget or spent >= BURST
 
 
-def test_hedging_delay_follows_ping_times_without_samples_or_after_a_slow_ping() -> None:
+def test_hedging_delay_is_based_on_ping_time_if_writes_are_unmeasured_or_a_ping_is_slow() -> None:
     speculation = Speculation()
     speculation.is_quick = True
     speculation.on_round_trip(b"node", 0.001)

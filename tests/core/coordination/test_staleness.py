@@ -60,7 +60,7 @@ def test_predicted_staleness_falls_with_r_w_and_age(
                 assert all(late >= soon for late, soon in zip(ages, found[more], strict=True))
 
 
-def test_late_copy_is_missed_by_reads_until_it_arrives() -> None:
+def test_stale_reads_are_predicted_for_r_1_if_the_fastest_replica_gets_writes_late() -> None:
     """One owner gets its copies 100 ms late but answers reads fastest, so R = 1 reads from it."""
     never = lags([(1.0, False)])
     late = lags([(float(sent), sent < 100) for sent in range(0, 200, 2)])
@@ -73,7 +73,7 @@ def test_late_copy_is_missed_by_reads_until_it_arrives() -> None:
     assert all(age < 0 for age in (*found[1, 2], *found[3, 1]))
 
 
-def test_estimated_replication_lag_follows_the_rate_of_stale_reads() -> None:
+def test_replication_lag_is_estimated_from_the_fraction_of_stale_reads_at_each_delay() -> None:
     """Ten reads are sampled at each delay. A miss rate that rises again is averaged out."""
     missed = {10.0: 10, 20.0: 4, 30.0: 6, 40.0: 0}
     samples = [(at, turn < count) for at, count in missed.items() for turn in range(10)]
@@ -102,7 +102,7 @@ def minted_at(wall_ms: int) -> bytes:
     return encode(State(Clock({writer: 1}), (version,)))
 
 
-def test_a_get_that_missed_a_write_is_counted_by_its_age() -> None:
+def test_stale_get_is_counted_by_the_age_of_the_write_that_it_missed() -> None:
     at = coordinator()
     first, second, third = ask(at, GET, now=0.0)
     reply(at, first, Fetched([None]), 0.010)
@@ -121,7 +121,7 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
     assert at.missed.to_dict()["missed_by_age_ms"] == {}
 
 
-def test_stale_fast_path_get_is_counted_once_using_the_order_in_which_replies_arrived() -> None:
+def test_fast_path_get_counts_as_stale_once_if_only_the_slowest_owner_had_the_write() -> None:
     """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
     begun = FastPathRequest("client", message, message.KIND, "client", 1.0, 0.0, WALL, 1024)

@@ -328,6 +328,8 @@ def test_histories_with_long_outages_are_linearizable(n: int, seeds: range) -> N
 
 @pytest.mark.extended
 @pytest.mark.parametrize("bug", [votes_ignore_the_cutoff, a_majority_clears_the_cutoff])
-def test_random_runs_detect_a_resurrected_value(bug, monkeypatch) -> None:
+def test_random_simulations_detect_injected_compaction_bugs_that_revive_deleted_values(
+    bug, monkeypatch
+) -> None:
     bug(monkeypatch)
     assert any(Outages(seed, 3).run() for seed in range(200))

@@ -256,7 +256,7 @@ def test_lease_expires_with_a_margin_for_clock_drift_but_a_redis_ttl_has_no_marg
 
 
 @pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
-def test_write_that_keeps_a_ttl_does_not_change_the_ttls_margin_for_clock_drift(kind: Kind) -> None:
+def test_write_that_keeps_a_keys_ttl_also_keeps_its_allowance_for_clock_drift(kind: Kind) -> None:
     before, _ = run(Content(), kind, 1, b"1", None, 1000)
     for later in (Kind.ADD, Kind.SET, Kind.PUT):
         after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))

@@ -78,7 +78,9 @@ def test_corrupt_content_in_a_vote_is_not_proposed_again(kept) -> None:
 
 
 @pytest.mark.parametrize("kind", [Voted, Ballots, SetCutoff])
-def test_corrupt_watermark_is_not_stored(kind, monkeypatch) -> None:
+def test_corrupt_garbage_collection_watermark_in_a_paxos_message_is_not_stored(
+    kind, monkeypatch
+) -> None:
     watermark = bytes(16) + b"junk"  # an id and half of a version number
 
     def damage(source, target, message) -> bool:

@@ -23,7 +23,7 @@ def test_single_client_leaves_only_one_remembered_operation_id() -> None:
     assert len(pruned(content).done) == ENTRY.size
 
 
-def test_unfinished_operation_is_remembered_despite_later_ones() -> None:
+def test_retry_of_an_unfinished_operation_is_deduplicated_after_later_operations_finish() -> None:
     clock = IdGenerator(b"11111")
     slow = clock.begin(5, 1)
     content, first = apply(Content(), add(slow[0], clock.settled_ms))

@@ -104,7 +104,7 @@ def test_paxos_metadata_of_a_partition_is_read_as_it_was_written(
     assert decode_meta(meta.to_bytes()) == meta
 
 
-def test_merged_watermark_has_the_greater_of_each_field() -> None:
+def test_merge_of_two_garbage_collection_watermarks_takes_the_maximum_of_each_field() -> None:
     one, other = Watermark(b"b", b"1" * 16, 7), Watermark(b"a", b"2" * 16, 5)
     assert one.merged(other) == other.merged(one) == Watermark(b"b", b"2" * 16, 7)
     assert decode_watermark(b"") == Watermark()
@@ -146,7 +146,7 @@ def test_node_loses_its_right_to_vote_once_its_replica_moves_to_another_node() -
         assert held.given(ME, known) is held
 
 
-def test_transfer_target_may_not_vote_if_the_sources_acceptor_id_was_superseded() -> None:
+def test_transfer_target_does_not_take_over_an_outdated_acceptor_id_from_the_source() -> None:
     """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
@@ -167,7 +167,7 @@ def test_transfer_target_may_not_vote_if_the_sources_acceptor_id_was_superseded(
 # ---- waiting for fsync
 
 
-def test_answer_waits_only_for_the_fsync_of_the_data_that_it_shows() -> None:
+def test_acceptor_reply_waits_only_for_the_fsync_of_the_registers_that_it_reports() -> None:
     registers = Registers([{}])
     first, second = registers.put([(0, b"a", b"1")]), registers.put([(0, b"b", b"2")])
     assert registers.reply("a", "A", [(0, b"a")]) == []
@@ -195,7 +195,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_paxos_promise_must_be_logged_while_the_log_holds_a_failed_append() -> None:
+def test_in_memory_paxos_promise_is_refused_while_a_failed_append_may_remain_on_disk() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])
@@ -219,7 +219,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_acceptor_refuses_a_ballot_created_before_any_acceptor_id_changed() -> None:
+def test_acceptor_refuses_earlier_ballots_once_it_learns_that_a_peer_has_a_new_id() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))

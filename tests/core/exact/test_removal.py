@@ -53,7 +53,9 @@ def test_delayed_tombstone_removal_does_not_remove_a_later_write(stage: Stage) -
     assert stage.get(1) == b"new"
 
 
-def test_transfer_source_deletes_its_registers_but_a_replaced_node_keeps_them(stage: Stage) -> None:
+def test_node_deletes_its_paxos_state_after_transferring_it_but_not_after_being_replaced(
+    stage: Stage,
+) -> None:
     stage.put(0, b"value")
     stage.move(0, to=3, by=0)
     stage.go(5000)
@@ -64,7 +66,9 @@ def test_transfer_source_deletes_its_registers_but_a_replaced_node_keeps_them(st
     assert holders(stage) == [1, 2, 3, 4]
 
 
-def test_lease_rewritten_by_garbage_collection_does_not_expire_early(stage: Stage) -> None:
+def test_lease_acquired_while_its_key_is_being_garbage_collected_does_not_expire_early(
+    stage: Stage,
+) -> None:
     remover = stage.nodes[0]
     for node in stage.nodes:
         node.offset, node.rate = node.offset + stage.now * (node.rate - 1), 1.0
@@ -100,7 +104,7 @@ def test_one_fast_clock_does_not_expire_a_redis_ttl_early(stage: Stage, restarte
     assert stage.get(0) is None
 
 
-def test_estimated_age_does_not_expire_a_value_without_asking_the_other_owners(
+def test_value_does_not_expire_early_because_one_owner_overestimates_its_age(
     stage: Stage,
 ) -> None:
     stage.do(0, Kind.SET, b"1", ttl_ms=20_000)

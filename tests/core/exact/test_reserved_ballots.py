@@ -87,7 +87,7 @@ def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
-def test_transfer_target_may_vote_in_paxos_even_if_the_source_is_new_and_its_disk_full() -> None:
+def test_transfer_target_may_vote_even_if_a_full_disk_kept_the_source_from_ever_voting() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN, is_new=True)
     source.on_failed(cut_back=True)

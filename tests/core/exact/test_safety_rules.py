@@ -454,7 +454,7 @@ def test_every_paxos_safety_rule_has_a_test_scenario() -> None:
     assert SCENARIOS.keys() == BREAKS.keys()
 
 
-def test_lost_majority_blocks_a_key_until_the_loss_is_accepted() -> None:
+def test_key_is_unavailable_after_a_majority_of_disks_is_lost_until_accept_loss_is_called() -> None:
     stage = Stage()
     stage.put(0, b"kept")
     stage.lose_disk(0, 1)

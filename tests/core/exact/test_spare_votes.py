@@ -67,7 +67,7 @@ def test_node_that_replaces_a_lost_transfer_source_gets_the_targets_registers() 
     assert 1 not in holders(stage)
 
 
-def test_vote_recovery_with_one_replica_waits_for_a_node_that_is_down() -> None:
+def test_replacement_of_the_only_replica_waits_to_recover_paxos_state_from_a_former_owner() -> None:
     stage = committed()
     stage.nodes[1].stop(0)
     stage.release()

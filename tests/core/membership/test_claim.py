@@ -81,7 +81,7 @@ def grouped(paths: list[Path], level: int, among: list[int] | None = None) -> li
 
 @given(members())
 @costly
-def test_shares_are_as_even_by_weight_as_copy_limits_allow(
+def test_replica_counts_are_proportional_to_weight_unless_placement_rules_prevent_it(
     drawn: tuple[list[Path], list[Fraction], int, int],
 ) -> None:
     """Shares are proportional to weight, unless a limit on copies forces a difference.
@@ -194,7 +194,7 @@ def test_initial_partition_assignment_is_the_same_as_in_earlier_releases() -> No
     ("zones", "digest"),
     [("a", "567c97c4708bb63f"), ("abc", "d909db5a7c4a0236"), ("aaabbc", "9b137321f205b485")],
 )
-def test_large_layout_matches_earlier_releases_and_needs_few_function_calls_per_node(
+def test_initial_ring_of_a_large_cluster_matches_earlier_releases_and_is_cheap_to_compute(
     zones: str, digest: str
 ) -> None:
     with Profile() as profile:

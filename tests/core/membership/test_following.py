@@ -161,7 +161,7 @@ def test_outage_of_the_ray_head_does_not_count_as_downtime_of_a_machine():
         ({"version": "other"}, "different releases"),
     ],
 )
-def test_lost_node_is_not_replaced_while_the_status_of_another_replica_forbids_it(report, reason):
+def test_lost_node_is_not_replaced_while_a_surviving_node_reports_a_problem(report, reason):
     model = Model()
     del model.machines["m4"]
     model.reports["n1"] = report
@@ -356,7 +356,7 @@ def test_nodes_drained_or_removed_by_an_operator_are_not_restored_automatically(
     assert model.nodes == "n1 n2 n3 n5 n6"
 
 
-def test_new_machine_gets_a_node_for_each_core_if_the_cluster_was_created_so():
+def test_new_machine_gets_one_node_per_core_in_a_cluster_configured_for_a_node_per_core():
     model = Model(3, each="cores")
     model.add("m4", cores=2)
     model.run()
@@ -372,7 +372,7 @@ def test_pending_new_node_is_abandoned_if_its_machine_disappears():
     assert not model.follower.journal.has_work and model.nodes == "n1 n2 n3"
 
 
-def test_temporary_node_starts_only_on_a_machine_with_enough_memory():
+def test_temporary_replacement_node_starts_only_on_a_machine_with_enough_memory():
     model = Model()
     del model.machines["m4"]
     model.reports = {name: {"memory": {"used": 6, "bound": 10}} for name in model.actors}
@@ -419,7 +419,7 @@ def test_drain_moves_all_partitions_except_those_with_fewer_than_w_live_replicas
 
 
 @pytest.mark.parametrize("working", ["m1", "m2", "m3"])
-def test_temporary_node_that_does_not_start_is_tried_on_another_machine(working):
+def test_temporary_replacement_node_that_fails_to_start_is_retried_on_another_machine(working):
     model = Model()
     del model.machines["m4"]
     model.broken = model.machines.keys() - {working}
@@ -449,7 +449,7 @@ def test_temporary_replacement_node_is_removed_even_if_the_leader_loses_its_jour
     assert model.nodes == "n1 n2 n3"
 
 
-def test_leader_that_lost_its_journal_still_fills_a_new_node_and_reports_a_drained_node():
+def test_leader_that_forgot_its_plans_gives_a_new_node_data_and_reports_a_drained_node():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

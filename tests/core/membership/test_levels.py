@@ -69,11 +69,11 @@ def test_feature_is_enabled_only_once_all_nodes_are_known_to_support_it() -> Non
     assert levels.members_below(Level.EXACT, known) == []
 
 
-def test_node_without_a_membership_record_counts_as_lacking_a_level() -> None:
+def test_feature_counts_as_unsupported_while_any_node_has_no_membership_record() -> None:
     assert not Levels().all_support(Level.DELTAS, view(record(A, FIRST_REVISION)), [A, B])
 
 
-def test_feature_level_from_status_is_unknown_again_after_a_restart() -> None:
+def test_features_learned_from_a_nodes_status_are_forgotten_when_that_node_restarts() -> None:
     levels = Levels()
     levels.on_status(record(A, 0), {"lane": "", "exact": {}})
     cancellations = view(record(A, 0, NEXT))

@@ -64,7 +64,7 @@ def test_later_revision_of_a_membership_record_wins() -> None:
     assert View().with_records([started_again, new]).nodes() == {A: started_again}
 
 
-def test_renamed_node_keeps_its_identity_but_a_coordinator_does_not() -> None:
+def test_membership_view_treats_a_renamed_coordinator_as_new_but_not_a_renamed_node() -> None:
     for role, count in ((NODE_ROLE, 1), (COORDINATOR_ROLE, 2)):
         renamed = replace(record("a", 2, role), name="b")
         assert len(View().with_records([record("a", 1, role), renamed]).records) == count
@@ -73,7 +73,7 @@ def test_renamed_node_keeps_its_identity_but_a_coordinator_does_not() -> None:
 # Slots, transfer requests and ends.
 
 
-def test_replica_owner_of_the_later_generation_wins() -> None:
+def test_merge_of_views_keeps_the_newer_ownership_record_of_a_replica() -> None:
     old, new = View(slots={7: Slot(1, B)}), View(slots={7: Slot(2, A)})
     assert merge_views(old, new) == merge_views(new, old) == new
     assert new.generation(7) == 2 and new.generation(8) == 0
@@ -87,7 +87,7 @@ def test_transfer_request_with_the_later_stamp_wins() -> None:
     assert merge_views(old, new) == merge_views(new, old) == new
 
 
-def test_transfer_request_for_an_earlier_generation_is_dropped() -> None:
+def test_merge_of_views_drops_a_transfer_request_if_the_replica_has_since_changed_owner() -> None:
     requested = View(
         transfer_requests={7: TransferRequest(1, b"1", B), 8: TransferRequest(0, b"1", B)}
     )
@@ -200,7 +200,7 @@ def test_malformed_replica_transfer_request_or_removal_is_refused(
 
 
 @pytest.mark.parametrize("rows", [[[], [], []], [[], [], [], [], []], 7, None])
-def test_view_without_exactly_four_parts_is_refused(rows: Any) -> None:
+def test_encoded_membership_view_with_the_wrong_number_of_fields_is_refused(rows: Any) -> None:
     with pytest.raises((ValueError, TypeError)):
         view_from(rows)
 

@@ -87,7 +87,7 @@ def test_coordinators_departure_record_overrides_its_membership_record_despite_c
         assert names(view) == [] and len(view.records) == 1
 
 
-def test_coordinator_that_starts_after_its_departure_serves_again() -> None:
+def test_coordinator_that_restarts_after_leaving_the_cluster_is_a_member_again() -> None:
     word = leave_record(record("c1"), NOW_MS + 5)
     assert names(View().with_records([word, record("c1", NOW_MS + 6)])) == ["c1"]
 

@@ -81,7 +81,7 @@ def test_first_digest_byte_decides_the_partition_if_q_divides_256(key: bytes, q:
     assert partition_of(key, q) == hashlib.md5(key).digest()[0] * q >> 8
 
 
-def test_last_eight_md5_bytes_can_affect_the_partition_of_a_key(
+def test_partition_of_a_key_is_computed_from_all_sixteen_bytes_of_its_md5_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The last eight bytes can carry into the result. No such key is known, so MD5 is mocked."""
@@ -399,7 +399,7 @@ def test_ring_stays_balanced_while_nodes_join_one_by_one() -> None:
         assert all(abs(n - 768 / size) < 1 for n in slots_of(ring).values())
 
 
-def test_a_third_zone_gets_a_copy_of_everything() -> None:
+def test_newly_added_third_zone_gets_a_replica_of_every_partition() -> None:
     two = claim([member(n, "xy"[n % 2]) for n in range(6)])
     three = reclaim(two, [*two.members, *(member(n, "z") for n in (6, 7, 8))])
     check_spread(three)

@@ -186,7 +186,7 @@ def test_transfer_request_is_dropped_once_the_replica_has_another_owner() -> Non
     assert slot not in given_to_f.view.transfer_requests
 
 
-def test_transfer_request_for_a_future_ownership_generation_is_kept_but_not_started() -> None:
+def test_transfer_request_is_kept_waiting_if_it_follows_an_owner_change_not_yet_known() -> None:
     slot = slot_of(A)
     early = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(1, b"1", E)}))
@@ -257,7 +257,7 @@ def test_pending_transfer_is_cancelled_if_redirected_to_a_removed_node_or_an_own
 # Inherited slots.
 
 
-def test_replacement_claims_its_replicas_with_a_higher_generation() -> None:
+def test_replacement_node_gets_ownership_records_that_supersede_those_of_the_old_node() -> None:
     removals = merge_views(joined("ef"), View(removals={A: E}))
     slot = slot_of(A)
     found = knowing(merge_views(removals, View(slots={slot: Slot(3, A)})))
@@ -281,7 +281,7 @@ def test_replacement_node_does_not_inherit_a_replica_that_the_old_node_transferr
     assert found.ring.slots[slot] == F and slot not in found.inherited(E)
 
 
-def test_node_does_not_inherit_a_replica_whose_assigned_owner_is_merely_not_yet_known() -> None:
+def test_replica_is_not_taken_over_just_because_its_owners_membership_record_is_delayed() -> None:
     """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("e"), View(removals={B: E}, slots={slot: Slot(1, F)})))

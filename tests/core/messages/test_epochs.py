@@ -71,7 +71,9 @@ def test_request_under_the_same_ring_is_accepted(message: Any) -> None:
 
 
 @pytest.mark.parametrize("message", ABOUT_0, ids=lambda m: type(m).__name__)
-def test_request_is_accepted_if_only_other_partitions_moved(message: Any) -> None:
+def test_request_based_on_another_ring_is_accepted_if_its_partitions_have_the_same_owners(
+    message: Any,
+) -> None:
     assert RING.epoch != MOVED.epoch
     assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) is None
 
@@ -112,7 +114,7 @@ def test_hint_delivery_is_accepted_only_by_owner_of_all_partitions() -> None:
 
 
 @pytest.mark.parametrize("message", [*ABOUT_0, *ABOUT_1, CONFIRM, REAP])
-def test_request_of_node_to_itself_is_accepted_without_epoch(message: Any) -> None:
+def test_request_that_a_node_sends_to_itself_needs_no_ring_epoch(message: Any) -> None:
     assert check_epoch(RING, NONE, ALL, message, None) is None
 
 
@@ -126,7 +128,9 @@ def test_partition_refuses_writes_in_the_last_step_of_a_transfer() -> None:
 
 
 @pytest.mark.parametrize("partition", [-1, 3, True, "0", None, [0]])
-def test_invalid_partition_number_passes_the_epoch_check(partition: Any) -> None:
+def test_ring_epoch_check_ignores_a_request_with_an_invalid_partition_number(
+    partition: Any,
+) -> None:
     assert check_epoch(RING, ALL, NONE, Compare(partition, b""), b"anything") is None
 
 

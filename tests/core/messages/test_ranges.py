@@ -54,7 +54,7 @@ def test_page_is_bounded_in_bytes_but_has_at_least_one_key(monkeypatch: pytest.M
         assert (page.keys, page.last) == (keys, len(keys) == 3)
 
 
-def test_range_request_needs_the_epoch_of_the_whole_ring() -> None:
+def test_range_request_is_refused_unless_sender_and_node_agree_on_the_whole_ring() -> None:
     at = node()
     assert code_of(ask(at, Range(b"", b"", 9), epoch=bytes(8))) == Code.OTHER_EPOCH
     assert reply_of(ask(at, Range(b"", b"", 9), epoch=at._ring.epoch)).last
@@ -95,7 +95,9 @@ def woken(at: Node, now_ms: int) -> Iterator[list[Any]]:
         now_ms += max([effect.after_ms for effect in out if isinstance(effect, Wake)], default=0)
 
 
-def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_and_later_range_requests_share_a_single_sort_of_the_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Concurrent and later requests all reuse the result of a single sort."""
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 20)
     at = holding(Counted, 20, 400)
@@ -111,7 +113,7 @@ def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.Monkey
 
 
 @native
-def test_native_table_is_sorted_in_slices_without_starting_over(
+def test_new_range_request_does_not_restart_the_incremental_key_sort_of_the_c_table(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 40)
@@ -161,7 +163,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_tick_cancels_redundant_wakeups_while_the_key_index_is_being_sorted(
+def test_incremental_key_sort_ignores_wakeups_during_the_pause_after_a_timer_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -214,7 +216,7 @@ def test_linearizable_keys_are_listed_with_their_versions(
     assert reply.message.keys == [b"d", b"f"]
 
 
-def test_range_request_is_answered_before_linearizable_keys_are_enabled(
+def test_pending_range_request_is_still_answered_if_the_node_enables_linearizable_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -226,7 +228,7 @@ def test_range_request_is_answered_before_linearizable_keys_are_enabled(
     assert reply_of(at.on_wake(NOW + 9)).keys == [b"a", b"a", b"b", b"b"]
 
 
-def test_node_without_linearizable_keys_lists_its_partitions_as_possibly_incomplete() -> None:
+def test_range_of_linearizable_keys_is_flagged_incomplete_if_the_node_has_not_begun_paxos() -> None:
     at = node()
     page = reply_of(ask(at, Range(b"", b"", 9, exact=True)))
     assert page.keys == [] and page.doubted == sorted(at.replica.owned)

@@ -86,7 +86,7 @@ def test_subscriber_and_server_agree_on_the_watches_after_any_order_of_events():
         assert not link.wanted and link.far._bytes == 0, seed
 
 
-def test_notification_from_an_old_poll_does_not_end_a_watch_that_was_added_again():
+def test_recreated_watch_ignores_a_late_notification_meant_for_the_removed_watch():
     near, watch = Subscription(ID, Poll), (b"k", 1)
     for change in (near.add, near.remove, near.add):
         change(watch)
@@ -96,7 +96,7 @@ def test_notification_from_an_old_poll_does_not_end_a_watch_that_was_added_again
     assert near.on_notices(3, Notices([b"k"], [1])) == [watch]
 
 
-def test_watches_of_a_dropped_subscriber_are_removed_in_steps(monkeypatch):
+def test_server_removes_a_bounded_number_of_a_dropped_subscribers_watches_per_tick(monkeypatch):
     monkeypatch.setattr(long_polls, "DROPS_PER_TICK", 1000)
     link = Link()
     for version in range(2500):

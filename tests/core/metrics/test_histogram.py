@@ -23,7 +23,7 @@ def test_difference_of_two_histograms_has_the_samples_between_them(first, then):
     assert (_of(first) + _of(then)).counts == later.counts
 
 
-def test_all_samples_count_as_new_after_a_restart():
+def test_difference_of_histograms_equals_the_later_one_if_the_counts_were_reset():
     assert _of([0.01]).since(_of([0.01, 0.5])).counts == _of([0.01]).counts
 
 

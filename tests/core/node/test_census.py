@@ -61,7 +61,7 @@ def test_live_key_count_equals_the_number_of_keys_that_a_read_finds(new_map: Any
 
 
 @pytest.mark.parametrize("partitions", [1, 50])
-def test_many_keys_are_estimated_from_a_sample_of_bounded_size(
+def test_live_key_count_of_a_large_node_is_estimated_from_a_sample_of_bounded_size(
     new_map: Any, partitions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(census, "BUDGET", 4000)

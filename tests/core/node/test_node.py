@@ -138,7 +138,7 @@ def mixed(key: bytes = b"k") -> FastResults:
 
 
 @pytest.mark.parametrize("durability", ["memory", "written"])
-def test_fast_path_gives_the_same_result_whether_its_log_record_is_queued_or_appended_directly(
+def test_fast_path_write_has_the_same_result_with_and_without_the_log_queue(
     durability: str,
 ) -> None:
     first, ahead = node(durability), node(durability)
@@ -170,7 +170,7 @@ def test_fast_path_reads_are_answered_at_once_only_if_no_write_awaits_logging(
     assert at.ready_replies(READ) == b"read "
 
 
-def test_fast_path_appends_directly_only_if_no_earlier_record_or_reply_is_pending() -> None:
+def test_fast_path_bypasses_the_log_queue_only_if_no_earlier_record_or_reply_is_pending() -> None:
     assert node("synced").fast_log_record(mixed()) is None
     assert node().fast_log_record(READ) is None
     for at in (node("written"), node("memory")):
@@ -432,7 +432,7 @@ def test_page_request_for_another_ring_version_is_refused() -> None:
     assert isinstance(other, Refused) and other.code == Code.OTHER_EPOCH
 
 
-def test_pages_follow_each_other_in_the_order_of_keys() -> None:
+def test_partition_is_copied_page_by_page_in_key_order() -> None:
     at = node("memory")
     keys = [b"%04d" % i for i in range(COPY_KEYS + 1)]
     at.replica.maps[OWNED].update(dict.fromkeys(reversed(keys), HELD))
@@ -442,7 +442,7 @@ def test_pages_follow_each_other_in_the_order_of_keys() -> None:
     assert list(last.keys) == keys[-1:] and last.size > 1
 
 
-def test_a_page_is_bounded_in_bytes_and_says_that_more_follows() -> None:
+def test_page_of_a_partition_copy_ends_at_the_byte_limit_and_signals_that_keys_remain() -> None:
     at = node("memory")
     most = Settings().limits.batch_bytes
     large = state(version(dot("b", 1), b"v" * (most // 2 + 1)))
@@ -451,7 +451,7 @@ def test_a_page_is_bounded_in_bytes_and_says_that_more_follows() -> None:
     assert (list(page.keys), page.size) == ([b"a"], 1)
 
 
-def test_page_is_not_complete_if_its_partition_may_have_lost_data() -> None:
+def test_copy_of_a_partition_that_may_have_lost_data_is_flagged_incomplete() -> None:
     at = node("memory")
     assert answers(copy_of(at))[0].complete
     (foreign,) = answers(ask(at, Copy(FOREIGN, b""), 0))

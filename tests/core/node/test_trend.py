@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.node.trend import DAY_S, SAMPLE_INTERVAL_S, Trend
 
 
-def test_remaining_time_is_predicted_from_the_growth_so_far() -> None:
+def test_time_until_capacity_runs_out_is_predicted_from_the_growth_so_far() -> None:
     trend = Trend()
     assert trend.time_left_s(0, 10, 100) is None
     trend.on_sample(0, 10)
@@ -17,7 +17,7 @@ def test_remaining_time_is_predicted_from_the_growth_so_far() -> None:
     assert trend.time_left_s(100, 10, 110) is None and trend.time_left_s(100, 5, 110) is None
 
 
-def test_prediction_uses_only_the_last_day() -> None:
+def test_time_until_capacity_runs_out_is_predicted_from_the_last_day_only() -> None:
     trend, used = Trend(), 0
     for minute in range(3 * 1440):
         used += 0 if minute < 1440 else 1

@@ -115,7 +115,7 @@ def test_full_memory_counts_as_full_until_usage_falls_a_margin_below_the_limit()
     assert not memory.is_full and not memory.is_critical, "a limit of 0 means no limit"
 
 
-def test_memory_usage_counts_process_growth_but_not_memory_freed_by_deletes() -> None:
+def test_memory_estimate_rises_with_process_size_and_falls_when_data_is_deleted() -> None:
     memory = MemoryUsage()
     memory.on_sample(100, 100, 1000)
     memory.on_sample(100, 300, 1000)
@@ -153,7 +153,7 @@ def test_node_short_of_disk_space_serves_only_reads_and_deletes() -> None:
     assert isinstance(settled(at, ask(at, Fetch([b"held"], [OWNED]))), Fetched)
 
 
-def test_copies_from_other_nodes_may_use_half_of_the_disk_reserve() -> None:
+def test_node_low_on_disk_space_accepts_replication_but_refuses_new_puts_and_hints() -> None:
     space = DiskSpace(80, 1000, 100, 0, 0)
     assert space.reserve / 2 < space.free < space.reserve
     at = holding(space=space)

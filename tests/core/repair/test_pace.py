@@ -21,7 +21,9 @@ def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = Fa
 
 
 @pytest.mark.parametrize("took_ms", [2, 10, 80, 400])
-def test_background_requests_take_their_share_of_the_time(took_ms: int) -> None:
+def test_rate_limiter_holds_background_requests_to_the_configured_fraction_of_time(
+    took_ms: int,
+) -> None:
     for share in (0.25, 0.125):
         used = asked_in_ten_seconds(took_ms, share) * took_ms / 10_000
         assert share * 0.9 <= used <= share * 1.2 + 0.04
@@ -57,7 +59,7 @@ def test_byte_rate_limit_applies_to_urgent_repair_too_and_does_not_accumulate_wh
     assert limiter.allows(True)
 
 
-def test_rate_limiter_without_bursts_pauses_after_each_reply() -> None:
+def test_rate_limiter_without_a_burst_allowance_pauses_after_each_background_request() -> None:
     limiter = RateLimiter(1000, 0.25, burst_ms=0)
     limiter.on_tick(60_000)
     limiter.on_tick(60_010)

@@ -77,7 +77,7 @@ def test_tombstone_is_removed_at_all_owners_after_two_confirmations() -> None:
     assert at.replica.maps[0] == {}
 
 
-def test_second_confirmation_waits_until_older_messages_have_expired() -> None:
+def test_second_round_of_tombstone_removal_waits_until_messages_in_flight_have_expired() -> None:
     at = node(k=TOMBSTONE)
     answered(at, questions(at.on_tick(0, LATE, NOBODY)))
     assert at.on_tick(50, LATE, NOBODY) == []  # the wait starts at the tick after the answers
@@ -111,7 +111,9 @@ def test_tombstone_is_not_garbage_collected_while_any_member_is_away(away: bytes
 
 @pytest.mark.parametrize("end", [Confirmed([False]), Refused(Code.NOT_READY), None])
 @pytest.mark.parametrize("who", [B, D])
-def test_tombstone_stays_if_a_member_denies_or_does_not_answer(who: bytes, end: Any) -> None:
+def test_tombstone_is_kept_if_any_node_refuses_its_removal_or_does_not_answer(
+    who: bytes, end: Any
+) -> None:
     at = node(k=TOMBSTONE)
     first = questions(at.on_tick(0, LATE, NOBODY))
     at.on_peer(who, first[who], end)
@@ -122,7 +124,7 @@ def test_tombstone_stays_if_a_member_denies_or_does_not_answer(who: bytes, end: 
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
-def test_tombstone_stays_if_the_second_confirmation_is_denied() -> None:
+def test_tombstone_is_kept_if_peers_refuse_its_removal_in_the_second_round() -> None:
     at = node(k=TOMBSTONE)
     answered(at, questions(at.on_tick(0, LATE, NOBODY)))
     at.on_tick(0, LATE, NOBODY)
@@ -183,7 +185,7 @@ def test_owner_does_not_confirm_a_tombstone_too_young_by_its_clock() -> None:
     assert reply.message.same == [False]
 
 
-def test_key_that_changes_during_the_last_confirmation_is_not_garbage_collected() -> None:
+def test_key_is_not_garbage_collected_if_it_changes_while_peers_are_asked_to_agree() -> None:
     """The key changes at the reaping node, while the others still hold the confirmed state."""
     live = version(dot("a", 5), b"v")
     held = state(live, also_seen=[dot("b", 1)])
@@ -196,14 +198,14 @@ def test_key_that_changes_during_the_last_confirmation_is_not_garbage_collected(
     assert answered(at, second) == []
 
 
-def test_confirmation_of_wrong_length_is_dropped_and_requested_again() -> None:
+def test_tombstone_removal_asks_the_peers_again_if_a_reply_has_the_wrong_length() -> None:
     at = node(k=TOMBSTONE)
     first = questions(at.on_tick(0, LATE, NOBODY))
     assert at.on_peer(B, first[B], Confirmed([])) == []
     assert questions(at.on_tick(1, LATE, NOBODY))
 
 
-def test_confirmation_waits_until_the_tombstone_is_fsynced() -> None:
+def test_owner_agrees_to_remove_a_tombstone_only_after_it_has_fsynced_the_tombstone() -> None:
     at = node(B)
     at.on_tick(0, LATE, NOBODY)
     at.on_request("co", Merge([b"k"], [0], [TOMBSTONE]), 0, 0, 0)
@@ -214,7 +216,7 @@ def test_confirmation_waits_until_the_tombstone_is_fsynced() -> None:
     assert at.on_synced(1) == [SendReply("a", Confirmed([True]))]
 
 
-def test_key_changed_since_its_confirmation_is_not_removed() -> None:
+def test_request_to_remove_a_tombstone_is_ignored_if_the_key_was_written_again() -> None:
     at = node(B, k=TOMBSTONE)
     newer = state(version(dot("b", 1), b"v"), also_seen=[dot("a", 2)])
     at.on_request("co", Merge([b"k"], [0], [newer]), 0, 0, 0)
@@ -244,7 +246,7 @@ def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
     assert at.replica.maps[0] == {b"k": state(live)}
 
 
-def test_payload_is_dropped_an_hour_after_expiry_without_changing_the_keys_digest() -> None:
+def test_expired_value_is_discarded_after_an_hour_without_changing_the_keys_merkle_digest() -> None:
     held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
     at = node(B, k=held)
     assert at.on_tick(0, 5_000 + HOUR_MS - 1, NOBODY) == []
@@ -301,7 +303,7 @@ def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
     assert purged == 20
 
 
-def test_scattered_tombstones_are_confirmed_in_one_batch() -> None:
+def test_tombstones_found_far_apart_in_a_scan_are_proposed_for_removal_in_one_batch() -> None:
     alive = state(version(dot("a", 1), b"v"))
     held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_PER_SLICE)}
     at = node(**held)

@@ -101,7 +101,7 @@ def test_rebuild_reads_only_one_intact_replica_if_w_equals_n() -> None:
     assert not world.doubted
 
 
-def test_incomplete_owner_does_not_suffice_for_a_rebuild() -> None:
+def test_rebuild_does_not_finish_after_reading_only_an_owner_that_also_lost_data() -> None:
     """Two owners lost their disks, and the only complete owner is unreachable."""
     world = World(n=3, w=3)
     unsure, sure = world.others
@@ -116,7 +116,7 @@ def test_incomplete_owner_does_not_suffice_for_a_rebuild() -> None:
     assert not world.doubted
 
 
-def test_rebuild_from_incomplete_owners_needs_all_of_them() -> None:
+def test_rebuild_reads_every_other_owner_if_all_of_them_may_have_lost_data() -> None:
     world = World(n=3, w=2)
     world.unsure.update(world.others)
     world.held[world.others[1]] = {b"k": b"v"}
@@ -255,7 +255,7 @@ def test_rebuild_does_not_end_before_its_data_is_fsynced() -> None:
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 3.0) == [barrier]
 
 
-def test_answer_to_an_earlier_copy_request_is_ignored() -> None:
+def test_rebuild_ignores_a_late_reply_to_a_request_that_already_failed() -> None:
     world = World()
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     (again,) = world.rebuild.on_failure(asked.node, asked.message)

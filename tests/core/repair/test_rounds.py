@@ -59,7 +59,7 @@ def test_each_pair_of_replicas_compares_merkle_trees_once_per_repair_interval() 
     assert len(whole) == len(set(whole)) == 4 * 3  # each pair of owners is compared once
 
 
-def test_returning_owner_is_compared_soon_by_all_other_owners() -> None:
+def test_node_compares_merkle_trees_with_a_peer_soon_after_the_peer_is_reachable_again() -> None:
     of = rounds()
     taken(of, QUIET_MS)
     away = frozenset({B})
@@ -118,7 +118,7 @@ def test_requested_repair_starts_at_once_with_reachable_owners() -> None:
     assert (of.demanded, of.failed) == (0, 2)
 
 
-def test_requested_repair_is_urgent_until_it_has_ended() -> None:
+def test_on_demand_repair_counts_as_urgent_until_all_its_merkle_comparisons_have_ended() -> None:
     of = rounds()
     assert not of.is_urgent
     of.on_demand([3], NOBODY)

@@ -96,7 +96,7 @@ def pair(a: Held, b: Held, settings: Settings = SETTINGS) -> World:
     return world
 
 
-def test_equal_copies_cost_one_round_trip() -> None:
+def test_merkle_comparison_of_equal_replicas_takes_one_round_trip() -> None:
     world = pair({b"k": OLD}, {b"k": OLD})
     world.tick(A)
     assert world.kinds == ["Compare"]
@@ -164,7 +164,9 @@ def test_all_owners_hold_the_merged_state_after_their_merkle_comparisons(
     assert world.held(A) == world.held(B) == world.held(C) == wanted
 
 
-def test_pages_are_bounded_in_keys_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(syncs, "PAGE_KEYS", 3)
     monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 5)
     large = state(version(dot("a", 1), bytes(syncs.PAGE_BYTES // 2)))
@@ -187,7 +189,7 @@ def test_pages_are_bounded_in_keys_and_bytes(monkeypatch: pytest.MonkeyPatch) ->
     assert sorted(pushed) == sorted(a)  # each key is pushed once, despite the paging
 
 
-def test_page_hashes_a_bounded_number_of_bytes() -> None:
+def test_node_hashes_a_bounded_number_of_bytes_per_request_for_key_digests() -> None:
     held = {b"%d" % i: state(version(dot("a", 1), bytes(700_000))) for i in range(3)}
     page = asked(pair({}, held), Enumerate(0, list(range(1024)), b""))
     assert (page.keys, page.last) == ([b"0", b"1"], False)
@@ -195,7 +197,7 @@ def test_page_hashes_a_bounded_number_of_bytes() -> None:
     assert (page.keys, page.last) == ([b"2"], True)
 
 
-def test_tick_tries_only_one_partition_if_merkle_comparisons_fail() -> None:
+def test_failed_merkle_comparison_is_not_followed_by_another_until_the_next_tick() -> None:
     ring = Ring(3, 2, tuple(Member(n, n.decode()[:1]) for n in (A, B)), (A, B) * 3)
     settings = Settings(n=2, r=1, w=1, partitions=3, times=Times(repair_s=10.0))
     replica = Replica(A, settings, [{b"k": OLD} for _ in range(3)], frozenset(range(3)))
@@ -281,7 +283,7 @@ def test_malformed_page_ends_the_merkle_comparison(page: Enumerated) -> None:
     assert node.sync.status()["running"] is None
 
 
-def test_unhashed_tree_is_requested_again_at_the_next_tick() -> None:
+def test_merkle_comparison_is_retried_at_the_next_tick_if_the_peers_tree_is_not_ready() -> None:
     world = pair({}, {b"k": OLD})
     world.nodes[B].replica.forest._effort = 0  # this tick's hashing budget is used up
     world.tick(A)
@@ -291,7 +293,7 @@ def test_unhashed_tree_is_requested_again_at_the_next_tick() -> None:
     assert world.held(A) == {b"k": OLD}
 
 
-def test_anti_entropy_with_an_incomplete_replica_merges_data_but_is_repeated_later() -> None:
+def test_anti_entropy_with_a_replica_that_may_have_lost_data_merges_but_is_repeated_later() -> None:
     world = pair({b"k": OLD}, {b"l": OLD})
     world.nodes[B].replica.doubted = frozenset({0})
     world.tick(A)
@@ -344,7 +346,7 @@ def test_unlogged_key_is_sent_only_after_it_is_logged() -> None:
     assert node.repair_status()["round_s"] is not None
 
 
-def test_answer_to_a_hint_does_not_end_the_running_merkle_comparison() -> None:
+def test_reply_to_a_hinted_handoff_does_not_end_a_merkle_comparison_with_the_same_peer() -> None:
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     node.replica.hints.add(B, b"k", 0, len(OLD))

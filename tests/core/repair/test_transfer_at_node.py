@@ -135,7 +135,7 @@ def test_possibly_incomplete_partition_is_not_offered_to_its_target() -> None:
     assert send == Send(D, Offer(0, FIRST, 1))
 
 
-def test_replica_inherited_from_a_dead_node_refuses_writes_until_the_other_owners_know() -> None:
+def test_node_replacing_a_dead_owner_refuses_writes_until_its_peers_know_of_the_change() -> None:
     """An owner with an old view would still count the replaced node for the same slot."""
     end = View(removals={A: D})
     source = TransferSource(replica(D, known()), SETTINGS)

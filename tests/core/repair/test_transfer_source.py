@@ -106,7 +106,7 @@ def test_empty_partition_moves() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-def test_large_partition_is_compared_again_before_its_transfer_blocks_writes() -> None:
+def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_comparison() -> None:
     """Writes are refused only during the last comparison, not during the bulk of the copy."""
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
     seen: list[tuple[int, bool]] = []
@@ -126,7 +126,7 @@ def test_large_partition_is_compared_again_before_its_transfer_blocks_writes() -
     assert at.kinds[0] == "Offer" and at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
-def test_busy_partition_is_compared_again_before_its_transfer_blocks_writes() -> None:
+def test_transfer_catches_up_on_heavy_concurrent_writes_before_it_blocks_writes() -> None:
     at = world(20)
     compared: list[bool] = []
 
@@ -219,7 +219,9 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
-def test_transfer_does_not_pause_without_clients_or_other_sources(others: int, asks: bool) -> None:
+def test_transfer_is_not_throttled_unless_both_clients_and_other_transfers_are_active(
+    others: int, asks: bool
+) -> None:
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
     assert spans(questions_of(at, others, asks)[False]) < 100 + 2 * TICK_MS
 
@@ -240,7 +242,7 @@ def test_transfer_does_not_pause_without_clients_or_other_sources(others: int, a
         (("",) * 4, (C, C, D, D), (), 1 / 2),
     ],
 )
-def test_sending_nodes_that_use_the_same_machine_divide_its_transfer_time(
+def test_transfers_that_involve_the_same_machine_share_one_rate_limit(
     machines: str, targets: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
 ) -> None:
     members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
@@ -262,7 +264,7 @@ def test_source_alternates_between_its_targets() -> None:
     assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
 
 
-def test_ring_of_many_partitions_completes_more_transfers_per_batch() -> None:
+def test_ring_of_1024_partitions_publishes_up_to_32_transfers_per_ring_change() -> None:
     requests = {slot: transfer_request(B) for slot in range(50)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
     at.run(10)
@@ -376,7 +378,7 @@ def test_copied_partition_takes_writes_while_another_is_copied() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
 
 
-def test_transfer_completes_without_waiting_for_its_batch_once_many_keys_have_changed() -> None:
+def test_copied_partition_with_many_new_writes_is_handed_over_before_other_transfers_end() -> None:
     """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
     for number in range(2 * MAX_CHANGED_KEYS):
@@ -386,7 +388,7 @@ def test_transfer_completes_without_waiting_for_its_batch_once_many_keys_have_ch
     assert len(at.disks[B][0]) == 5 + 2 * MAX_CHANGED_KEYS
 
 
-def test_restarted_target_is_offered_a_copied_partition_again() -> None:
+def test_transfer_completes_even_if_the_target_restarts_between_the_copy_and_the_commit() -> None:
     """The target restarts unnoticed while the slot waits, which invalidates the first offer."""
     at = while_another_is_copied()
     at.start(B)
@@ -405,7 +407,7 @@ def test_transfer_completes_even_if_the_target_has_timed_out_its_session() -> No
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_committed_transfer_stops_waiting_for_a_slow_one_in_its_batch_after_a_timeout() -> None:
+def test_finished_transfer_is_published_alone_if_a_parallel_transfer_takes_too_long() -> None:
     """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
@@ -687,7 +689,7 @@ def test_transfer_starts_over_if_its_target_changes() -> None:
     assert {node for node, _ in at.sent} == {C}
 
 
-def test_transfer_request_has_no_effect_while_the_new_owner_is_being_published() -> None:
+def test_transfer_cannot_be_redirected_once_its_new_owner_is_being_published() -> None:
     at = world()
     node = at.nodes[A]
     at.slow = {A}
@@ -700,7 +702,7 @@ def test_transfer_request_has_no_effect_while_the_new_owner_is_being_published()
     assert at.published == [(A, {0: Slot(1, B)})] and not node.source.closed
 
 
-def test_new_owner_is_published_only_once_while_the_disk_is_slow() -> None:
+def test_transfer_source_with_a_slow_disk_publishes_an_ownership_record_only_once() -> None:
     at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(A)})
     at.slow = {A}
     at.run(5)
@@ -762,7 +764,7 @@ def test_restarted_replacement_node_blocks_writes_only_to_incomplete_partitions(
         assert node.source.closed == doubted, "only a doubted partition is closed"
 
 
-def test_replacement_node_claims_a_partition_only_once_its_current_owners_know_of_it() -> None:
+def test_replacement_node_claims_no_partition_until_the_other_owners_learn_of_the_node() -> None:
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}))
     at.nodes[C].on_peer_view(B, View(removals={A: C}))
@@ -810,7 +812,9 @@ def test_transfer_retries_back_off_while_the_ring_versions_differ(
 
 
 @pytest.mark.parametrize(("count", "offers"), [(3, 3), (PAGE_KEYS + 1, 1)])
-def test_small_replicas_are_offered_ahead_but_copied_one_at_a_time(count: int, offers: int) -> None:
+def test_transfers_of_small_partitions_open_in_parallel_but_send_data_one_at_a_time(
+    count: int, offers: int
+) -> None:
     held = [keys(count) if partition < 5 else {} for partition in range(1024)]
     requests = {slot: transfer_request(B) for slot in range(5)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {A: held}, transfer_requests=requests)

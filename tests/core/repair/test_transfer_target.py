@@ -66,7 +66,7 @@ def test_node_refuses_the_transfer_of_a_partition_that_it_already_owns() -> None
     assert code_of(at.ask(B, FIRST)) == Code.BAD_REQUEST
 
 
-def test_transfer_is_committed_only_with_the_token_of_its_offer() -> None:
+def test_target_commits_a_transfer_only_with_the_token_that_it_issued_at_the_start() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     assert code_of(at.ask(B, commit(FIRST, b"another"))) == Code.NOT_READY
@@ -75,7 +75,7 @@ def test_transfer_is_committed_only_with_the_token_of_its_offer() -> None:
     assert at.granted[B] == {0: (0, 1)}
 
 
-def test_later_transfer_offer_invalidates_the_earlier_one() -> None:
+def test_target_commits_only_the_later_of_two_transfers_of_the_same_partition() -> None:
     at = World(SHARED, {})
     first, second = offered(at, C, FIRST), offered(at, C, SECOND)
     assert code_of(at.ask(C, commit(FIRST, first))) == Code.NOT_READY
@@ -124,14 +124,14 @@ def test_commit_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
     assert node.on_synced(record.position) == [SendReply(CLIENT, TransferCommitted())]
 
 
-def test_node_that_became_an_owner_since_the_offer_refuses_the_commit() -> None:
+def test_target_refuses_to_commit_a_transfer_if_it_has_meanwhile_become_an_owner() -> None:
     at = World(SHARED, {})
     token = offered(at, C, SECOND)
     at.learn(C, View(slots={0: Slot(1, C)}))
     assert code_of(at.ask(C, commit(SECOND, token))) == Code.BAD_REQUEST
 
 
-def test_transfer_commit_is_refused_if_it_cannot_be_recorded_on_disk() -> None:
+def test_target_with_a_full_disk_refuses_to_commit_a_transfer() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     at.full = {B}
@@ -168,7 +168,7 @@ def test_transfer_commit_is_refused_if_the_replica_changed_owner_since_the_offer
     assert code_of(at.ask(C, commit(FIRST, token))) == Code.NOT_READY
 
 
-def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
+def test_target_issues_a_unique_token_for_each_transfer_even_across_restarts() -> None:
     at = World(ALONE, {})
     tokens = [offered(at, B), offered(at, B)]
     at.start(B)
@@ -176,14 +176,14 @@ def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
     assert len(set(tokens)) == 3
 
 
-def test_node_without_an_incarnation_refuses_offers() -> None:
+def test_node_refuses_incoming_transfers_while_it_has_no_incarnation_number() -> None:
     """It could only issue a token of an earlier incarnation, whose data may be lost."""
     at = World(ALONE, {})
     at.nodes[B].replica.dots.end()
     assert code_of(at.ask(B, FIRST)) == Code.NOT_READY
 
 
-def test_transfer_offered_before_the_first_timer_tick_does_not_expire_at_that_tick() -> None:
+def test_transfer_begun_before_the_targets_first_timer_tick_does_not_time_out_at_once() -> None:
     """The offer must not be dated to time 0, or it would expire at the first tick."""
     at = World(ALONE, {B: [keys(3)]})
     at.now_ms = 2 * SESSION_MS
@@ -207,7 +207,7 @@ def test_cleanup_of_unowned_partitions_does_not_delete_keys_of_an_owned_partitio
     assert at.held(A) == keys(3)
 
 
-def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
+def test_former_owner_deletes_a_bounded_number_of_transferred_keys_per_tick() -> None:
     at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
     at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
@@ -228,7 +228,7 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
     assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
 
 
-def test_data_of_a_partition_reassigned_without_a_transfer_counts_as_not_handed_off() -> None:
+def test_former_owner_counts_a_partition_as_stray_until_its_data_has_been_transferred() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
     assert node.strays == 0
@@ -238,7 +238,7 @@ def test_data_of_a_partition_reassigned_without_a_transfer_counts_as_not_handed_
     assert node.strays == 0
 
 
-def test_transferred_copies_are_deleted_without_being_sent_again() -> None:
+def test_former_owner_deletes_transferred_keys_without_sending_them_again() -> None:
     at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(B)})
     while not at.published:
         at.tick()
@@ -259,7 +259,7 @@ def test_source_sends_transferred_keys_to_the_replacement_of_a_lost_target() -> 
     assert at.held(C) == keys(3) and at.held(A) == {}
 
 
-def test_hinted_copies_are_kept_after_delivery_if_their_partition_is_being_received() -> None:
+def test_transfer_target_keeps_delivered_hinted_copies_of_the_partition_it_is_receiving() -> None:
     """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):
@@ -289,7 +289,7 @@ def test_cleanup_after_a_transfer_keeps_a_key_that_is_now_needed_for_hinted_hand
     assert at.held(B).keys() == {kept}
 
 
-def test_transfer_target_keeps_received_keys_until_the_transfer_session_expires() -> None:
+def test_target_keeps_received_keys_until_an_idle_transfer_times_out() -> None:
     at = World(ALONE, {B: [keys(3)]})
     offered(at, B)
     for _ in range(2):

@@ -115,7 +115,9 @@ def test_merkle_tree_left_unused_for_long_is_rehashed_before_a_comparison() -> N
     assert root(forest) == from_scratch(held)
 
 
-def test_only_stale_buckets_are_hashed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merkle_tree_rehashes_only_the_buckets_with_changed_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     held = {b"%d" % i: STATE for i in range(300)}
     forest = MerkleForest([held])
     root(forest)
@@ -149,7 +151,7 @@ def test_up_to_date_merkle_tree_covers_keys_that_arrived_during_hashing() -> Non
     assert root_of(at.forest.branches(0)) == from_scratch(at.maps[0])
 
 
-def test_merkle_tree_is_not_up_to_date_if_a_key_changed_during_hashing() -> None:
+def test_merkle_tree_needs_a_second_hashing_pass_if_a_key_changes_during_the_first() -> None:
     at = replica(**{f"k{i}": STATE for i in range(10)})
     at.forest._effort = 1  # start a pass, but do not finish it
     assert not at.forest.is_up_to_date(0)

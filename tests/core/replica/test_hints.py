@@ -36,7 +36,7 @@ def test_owner_gets_only_one_hint_delivery_at_a_time() -> None:
     assert hints.next_for(A, most=9) == [(b"x", 7)]
 
 
-def test_hints_have_no_room_above_their_size_limit() -> None:
+def test_hint_store_reports_room_only_up_to_its_byte_limit() -> None:
     hints = Hints(bytes_max=100)
     hints.add(A, b"x", 7, 60)
     assert hints.has_room(40)

@@ -117,7 +117,7 @@ def test_durable_merge_waits_for_the_log_even_if_nothing_changes() -> None:
     assert reply == Reply("peer", Merged(), after=1, durable=True)
 
 
-def test_durable_merge_does_not_wait_for_a_log_record_that_was_rolled_back() -> None:
+def test_reply_to_a_replicated_write_does_not_wait_for_a_rolled_back_log_record() -> None:
     """Log position 2 was rolled back, so an answer that waited for it would never be sent."""
     node = replica()
     held = put(node, b"k", b"v")
@@ -334,7 +334,7 @@ def test_put_that_reuses_a_put_id_with_another_value_is_not_deduplicated() -> No
     assert len(shown(put(node, b"k", b"v1", None))) == 1
 
 
-def test_retried_put_has_an_unknown_outcome_at_a_fallback_replica_that_handed_it_off() -> None:
+def test_put_retried_at_a_fallback_replica_after_hinted_handoff_has_an_unknown_outcome() -> None:
     """The stand-in has delivered and deleted the key, so it no longer knows the put's result."""
     node = replica()
     put(node, b"k", b"v", hint_for=B, partition=FOREIGN)
@@ -367,7 +367,7 @@ def test_hinted_copy_and_its_hint_are_logged_in_one_record() -> None:
     assert persist.hints == [B + C]  # a new hint is logged even if the copy is unchanged
 
 
-def test_hinted_copy_over_the_bound_is_refused_and_not_applied() -> None:
+def test_hinted_write_is_refused_and_not_stored_if_hints_would_exceed_their_byte_limit() -> None:
     node = replica(settings=Settings(partitions=2, limits=Limits(hint_bytes=300)))
     put(node, b"k", b"v", hint_for=B, partition=FOREIGN)
     for effects in (

@@ -83,7 +83,7 @@ def test_scan_returns_each_key_once_with_its_merged_state() -> None:
     assert swept == ScanDone(frozenset())
 
 
-def test_partly_read_node_is_reported_missing_but_its_keys_are_returned() -> None:
+def test_scan_returns_the_keys_of_a_partly_read_node_and_reports_the_node_as_missing() -> None:
     nodes = {node: {b"%d" % i: state(1) for i in range(9)} for node in (b"a", b"b", b"c", b"s")}
     nodes[b"c"][b"c only"] = state(9)
     asked: list[RequestPage] = []
@@ -100,7 +100,7 @@ def test_partly_read_node_is_reported_missing_but_its_keys_are_returned() -> Non
     assert sum(ask.node == b"a" for ask in asked) == 1, "an unresponsive node is asked only once"
 
 
-def test_node_with_any_incomplete_page_is_reported_missing() -> None:
+def test_scan_reports_a_node_as_missing_if_any_of_its_replies_is_flagged_incomplete() -> None:
     held = {b"%d" % i: state(1) for i in range(5)}
     _, swept = scan([], [b"a"], lambda ask: page(held, ask.after, 2, complete=bool(ask.after)))
     assert swept == ScanDone(frozenset({b"a"}))
@@ -145,7 +145,7 @@ def test_key_delivered_to_its_owner_during_a_scan_is_found(kept: dict[bytes, int
     assert found == wanted and not swept.missing
 
 
-def test_merged_pages_end_at_the_given_key() -> None:
+def test_merge_of_scan_pages_omits_the_keys_after_a_given_upper_bound() -> None:
     pages = [Page([b"a", b"c"], [state(1), state(1)], True), Page([b"b"], [state(2)], True)]
     assert merged(pages, b"b").keys == [b"a", b"b"]
     assert merged(pages, None).keys == [b"a", b"b", b"c"]
@@ -258,7 +258,7 @@ def test_scan_resumes_after_the_last_found_key_if_owners_change() -> None:
     assert swept.missing == {b"e"}, "nodes of the abandoned page do not count as missing"
 
 
-def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
+def test_scan_reports_a_node_as_missing_after_repeated_refusals_for_a_ring_mismatch() -> None:
     held, pauses = {b"k": state(1)}, []
 
     def learn(learn: FetchView) -> Placed:

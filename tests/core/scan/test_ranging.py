@@ -200,7 +200,7 @@ def test_linearizable_key_is_not_listed_if_only_nodes_that_cannot_vote_have_it(
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("siblings", [1, 3])
-def test_state_without_payload_still_shows_whether_a_value_exists(
+def test_versions_stripped_of_their_values_still_show_whether_the_key_is_live(
     kind: Kind, siblings: int
 ) -> None:
     payload = {Kind.VALUE: b"x" * 99, Kind.TOMBSTONE: b"", Kind.PURGED: bytes(16)}[kind]

@@ -74,7 +74,7 @@ def test_overwriting_the_second_version_of_a_put_applied_twice_also_hides_the_fi
     assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
 
 
-def test_put_applied_twice_needs_its_clock_marker_to_stay_hidden_after_an_overwrite() -> None:
+def test_duplicate_of_an_overwritten_put_is_hidden_only_if_the_clock_records_the_put_id() -> None:
     after = replaced_by(SECOND)
     assert marked_puts(decode(after).clock) == {STORED}
     assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
@@ -128,7 +128,7 @@ def test_clock_drops_the_oldest_deduplication_markers_except_those_of_stored_ver
     assert not any(one.startswith(b"0\x00") for one in kept), "the oldest mark is dropped"
 
 
-def test_put_id_with_an_implausible_time_counts_as_old() -> None:
+def test_put_id_without_a_plausible_timestamp_gets_the_oldest_deduplication_marker() -> None:
     """Clients of older releases generate fully random put ids, without a timestamp."""
     assert mark_of(b"\xff" * 16, STORED).counter == 1 < mark_of(PUT, STORED).counter
 
@@ -172,11 +172,11 @@ def test_retried_put_gets_a_duplicate_marker_in_its_clock() -> None:
     assert marked_puts(decode(told.states[0]).clock) == {STORED}
 
 
-def test_ordinary_put_gets_no_duplicate_marker() -> None:
+def test_put_that_is_not_a_retry_adds_no_deduplication_marker_to_the_clock() -> None:
     assert not has_marks(put(replica(), b"k", b"v"))
 
 
-def test_put_recognised_by_its_duplicate_marker_is_not_applied_again() -> None:
+def test_retried_put_is_not_applied_again_if_the_keys_clock_records_its_put_id() -> None:
     node = replica(C)
     node.on_merge("co", merge_of(b"k", replaced_by(SECOND)))
     before = node.maps[OWNED][b"k"]
@@ -198,7 +198,7 @@ def test_late_retry_does_not_bring_back_an_overwritten_value() -> None:
 
 
 @pytest.mark.parametrize("has_read", [True, False])
-def test_put_that_was_overwritten_at_a_fallback_replica_hides_its_retry_at_an_owner(
+def test_overwrite_at_a_fallback_replica_also_supersedes_an_owners_duplicate_of_the_put(
     has_read,
 ) -> None:
     """No node ever holds both versions, because the stand-in delivers only the overwrite."""
@@ -221,7 +221,7 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_late_duplicate_of_a_put_stays_visible_if_it_overwrote_the_newer_value() -> None:
+def test_duplicate_of_a_put_stays_visible_if_its_clock_supersedes_the_write_after_the_put() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -233,7 +233,7 @@ def test_late_duplicate_of_a_put_stays_visible_if_it_overwrote_the_newer_value()
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_node_that_finds_an_overwritten_duplicate_put_logs_the_fix_and_sends_it_once() -> None:
+def test_node_that_hides_a_duplicate_put_logs_the_new_state_then_replicates_it_once() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))

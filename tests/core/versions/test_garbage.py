@@ -44,7 +44,7 @@ def test_key_is_garbage_once_all_its_versions_are_deleted_or_expired(
     assert dead_since_ms(held) == since_ms
 
 
-def test_plain_value_has_no_garbage_to_collect() -> None:
+def test_key_counts_as_a_plain_value_only_with_one_live_version_one_writer_and_no_ttl() -> None:
     assert is_plain_value(state(VALUE))
     for other in (DELETED, EXPIRING, purged(EXPIRING)):
         assert not is_plain_value(state(other))
@@ -52,7 +52,7 @@ def test_plain_value_has_no_garbage_to_collect() -> None:
     assert not is_plain_value(state(VALUE, VALUE._replace(dot=dot("b", 1))))
 
 
-def test_idle_writer_is_a_writer_without_versions() -> None:
+def test_writer_in_a_keys_clock_counts_as_idle_if_none_of_its_versions_remains() -> None:
     held = state(VALUE, also_seen=[dot("b", 1), dot("c", 4)])
     assert idle_writers(decode(held)) == (writer("b"), writer("c"))
     assert idle_writers(decode(state(VALUE))) == ()
@@ -60,7 +60,7 @@ def test_idle_writer_is_a_writer_without_versions() -> None:
     assert last_change_ms(State()) == 0
 
 
-def test_concatenated_writer_ids_are_split() -> None:
+def test_byte_string_of_concatenated_writer_ids_is_parsed_into_a_list() -> None:
     assert writers_in(writer("a") + writer("b")) == [writer("a"), writer("b")]
     assert writers_in(b"") == []
 
@@ -84,6 +84,6 @@ def test_removal_of_writers_keeps_versions_and_other_clock_entries(
     assert without_writers(encode(after), gone) == encode(after)
 
 
-def test_writer_of_a_purged_version_is_not_idle() -> None:
+def test_writer_stays_in_the_clock_while_the_metadata_of_its_expired_version_remains() -> None:
     held = replace(decode(state(EXPIRING)), versions=(purged(EXPIRING),))
     assert held.versions[0].kind == Kind.PURGED and idle_writers(held) == ()

@@ -69,7 +69,7 @@ def test_equal_values_of_two_writers_stay_two_versions() -> None:
     assert shown(merge(left, right)) == {dot("b", 1): b"v3", dot("c", 1): b"v3"}
 
 
-def test_write_after_a_lost_clock_survives_only_with_new_writer_id() -> None:
+def test_write_by_a_node_that_lost_its_disk_survives_a_merge_only_under_a_new_writer_id() -> None:
     """If a node loses its disk and reuses the dot (a,1), the merge drops that new write."""
     everywhere = state(version(dot("a", 3), b"v3"), also_seen=[dot("a", 1), dot("a", 2)])
     reused = state(version(dot("a", 1), b"v4"))
@@ -178,7 +178,7 @@ def test_list_of_replaced_versions_has_every_version_that_a_merge_dropped(histor
         assert _ids(replaced(a, None)) == set(_put_ids(a).items())
 
 
-def test_overwritten_version_of_a_single_version_state_is_listed_as_replaced(
+def test_replaced_returns_the_put_id_and_dot_of_a_keys_only_version_once_overwritten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     old = state(version(dot("a", 1), b"v1"))

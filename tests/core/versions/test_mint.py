@@ -110,7 +110,7 @@ def test_clocks_are_ordered_correctly_in_a_branching_history() -> None:
 # The three modes of a put (rule put-modes), and the returned context (rule minimal-contexts).
 
 
-def test_put_without_a_context_replaces_all_versions_at_its_node() -> None:
+def test_put_without_a_context_replaces_all_versions_that_the_applying_node_holds() -> None:
     held = state(version(B1, b"x"), version(C1, b"y"))
     minted = mint(held, A1, None, body(b"new"))
     assert minted.state == state(version(A1, b"new"), also_seen=[B1, C1])
@@ -220,7 +220,7 @@ def test_versions_match_the_reference_model_in_random_histories(history: History
 
 
 @given(histories)
-def test_shortcut_and_general_path_create_the_same_version(history: History) -> None:
+def test_optimized_put_creates_the_same_version_as_a_put_by_full_merge(history: History) -> None:
     for held, at, context, content in history.mints:
         assert mint(held, at, context, content) == _mint_by_merge(held, at, context, content)
 
@@ -251,7 +251,9 @@ def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
 
 @pytest.mark.extended
 @given(histories)
-def test_latest_dot_of_a_node_incarnation_agrees_with_the_version_vector(history: History) -> None:
+def test_own_dot_returns_the_newest_version_vector_entry_of_a_node_incarnation(
+    history: History,
+) -> None:
     for held, _ in history.states[-4:]:
         for name in "abc":
             for run in range(1, history.runs + 1):

@@ -44,7 +44,7 @@ SIBLINGS = state(version(dot("a", 2), b"x"), version(dot("b", 1), None), also_se
 NOTHING = encode(State())
 
 
-def test_simple_state_is_a_fixed_header_followed_by_its_value() -> None:
+def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value() -> None:
     assert len(SIMPLE) == PAYLOAD_AT + len(b"value")
     assert SIMPLE[PAYLOAD_AT:] == b"value"
     assert is_simple(SIMPLE)
@@ -52,7 +52,7 @@ def test_simple_state_is_a_fixed_header_followed_by_its_value() -> None:
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_state_does_not_count_as_simple_if_its_clock_is_ahead_of_its_only_version() -> None:
+def test_is_simple_is_false_if_a_keys_clock_is_ahead_of_its_only_version() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -203,7 +203,7 @@ def test_truncated_state_is_refused(history: History) -> None:
 
 @pytest.mark.extended
 @given(histories, st.sampled_from([0x01, 0x02, 0x80, 0xFF]))
-def test_a_changed_byte_gives_another_canonical_state_or_is_refused(
+def test_encoded_state_with_a_corrupt_byte_is_refused_or_decodes_to_a_valid_state(
     history: History, mask: int
 ) -> None:
     for held in dict.fromkeys([SIMPLE, *(held for held, _ in history.states[-1:])]):
@@ -230,7 +230,7 @@ def test_canonical_check_and_strict_decoder_agree_on_randomly_corrupted_states(
         assert is_canonical(held) and is_canonical(bytes(changed)) == _is_taken(bytes(changed))
 
 
-def test_canonical_check_and_strict_decoder_agree_on_corrupted_single_version_states() -> None:
+def test_is_canonical_agrees_with_decode_strict_on_corrupted_single_version_states() -> None:
     for kind in (Kind.TOMBSTONE, Kind.PURGED):
         assert not is_canonical(SIMPLE[:63] + bytes([kind]) + SIMPLE[64:])
     for at in range(PAYLOAD_AT):
@@ -261,7 +261,9 @@ def test_random_bytes_raise_only_malformed_state_error(data: bytes) -> None:
 
 
 @given(histories)
-def test_hiding_and_purging_keep_clock_and_digest(history: History) -> None:
+def test_hiding_expired_values_changes_neither_the_clock_nor_the_digest_of_a_key(
+    history: History,
+) -> None:
     for one, _ in history.states[-4:]:
         whole = decode(one)
         dated = [v._replace(expiry_ms=1_000 * turn) for turn, v in enumerate(whole.versions, 1)]

@@ -71,7 +71,9 @@ def test_put_waits_for_fsync_at_durability_synced(
     run(scenario())
 
 
-def test_write_that_no_client_waits_for_is_still_reported_as_fsynced(tmp_path: Path) -> None:
+def test_node_learns_that_a_log_record_was_fsynced_even_if_no_client_waits_for_it(
+    tmp_path: Path,
+) -> None:
     """Hinted handoff and transfers of a changed key wait until the node learns of its fsync."""
 
     async def scenario() -> None:

@@ -52,7 +52,7 @@ def disk(monkeypatch):
     return disk
 
 
-def test_node_takes_part_in_paxos_once_its_disk_has_room_for_the_marker_file(
+def test_node_whose_disk_was_full_at_its_first_paxos_vote_votes_once_there_is_space(
     tmp_path, disk
 ) -> None:
     async def scenario() -> None:
@@ -90,7 +90,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     return ExactKeyDriver(server, server, registers)
 
 
-def test_no_paxos_vote_is_logged_before_the_marker_file_for_voting_exists() -> None:
+def test_paxos_vote_is_logged_only_after_a_file_records_that_the_node_has_begun_voting() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
         PersistVotes(position, [0], [key], [b"state"])
@@ -112,7 +112,7 @@ def test_no_paxos_vote_is_logged_before_the_marker_file_for_voting_exists() -> N
     asyncio.run(scenario())
 
 
-def test_transferred_paxos_votes_are_logged_only_after_the_marker_file_for_voting() -> None:
+def test_transferred_paxos_votes_are_logged_only_after_a_file_marks_the_node_as_a_voter() -> None:
     async def scenario() -> None:
         registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
         driver_of(registers, []).persist(received)

@@ -101,7 +101,7 @@ def test_watchdog_records_the_log_as_complete_even_if_the_nodes_children_are_kil
     disk.close()
 
 
-def test_watchdog_exits_and_writes_no_marker_if_the_node_closes_its_log_itself(
+def test_log_sync_watchdog_exits_and_records_nothing_if_the_node_closes_its_log_cleanly(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)

@@ -355,7 +355,7 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
     run(scenario())
 
 
-def test_register_that_recovery_would_misread_as_an_incremental_record_is_refused(
+def test_paxos_store_refuses_a_register_whose_bytes_look_like_a_delta_log_record(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -370,7 +370,7 @@ def test_register_that_recovery_would_misread_as_an_incremental_record_is_refuse
 # ---- whether the node has voted
 
 
-def test_paxos_store_counts_as_unused_across_restarts_until_the_node_begins_voting(
+def test_paxos_store_counts_as_new_across_restarts_until_the_node_begins_voting(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -428,7 +428,9 @@ def test_paxos_store_with_lost_votes_is_reported_as_incomplete_rather_than_unuse
     run(scenario())
 
 
-def test_deleted_marker_file_for_paxos_voting_is_written_again(home: Home) -> None:
+def test_deleted_file_that_marks_a_node_as_a_paxos_voter_is_recreated_at_startup(
+    home: Home,
+) -> None:
     async def scenario() -> None:
         store = home.start()
         await home.begin(store)
@@ -445,7 +447,7 @@ def test_deleted_marker_file_for_paxos_voting_is_written_again(home: Home) -> No
     run(scenario())
 
 
-def test_marker_file_that_a_full_disk_prevented_is_written_before_the_next_paxos_vote(
+def test_file_that_marks_a_node_as_a_paxos_voter_is_written_once_a_full_disk_has_space(
     home: Home, disk: type[Watched]
 ) -> None:
     async def scenario() -> None:
@@ -633,7 +635,7 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
     run(scenario())
 
 
-def test_node_closed_before_its_first_paxos_vote_writes_no_marker_file(
+def test_node_closed_before_its_first_paxos_vote_is_not_marked_on_disk_as_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The write of the VOTED file waits for the view file, and the node closes meanwhile."""

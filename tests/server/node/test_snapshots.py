@@ -247,7 +247,7 @@ def test_snapshot_is_taken_when_the_log_is_large(
     run(scenario())
 
 
-def test_log_segment_is_deleted_once_no_retry_can_need_it(
+def test_old_log_segment_is_deleted_only_once_its_puts_can_no_longer_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 

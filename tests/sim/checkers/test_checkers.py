@@ -198,7 +198,9 @@ def test_each_corruption_of_a_valid_history_is_reported_by_the_expected_checker(
     assert checker in complaints(damaged)
 
 
-def test_a_lost_element_of_a_set_is_caught(set_of_elements: History) -> None:
+def test_checker_reports_an_element_that_is_missing_from_the_final_value_of_a_set(
+    set_of_elements: History,
+) -> None:
     damaged = copy.deepcopy(set_of_elements)
     state = current(damaged)
     emptied = tuple(v._replace(payload=v.payload.split(b"|")[0] + b"||") for v in state.versions)
@@ -226,7 +228,7 @@ def test_checker_reports_a_retried_put_that_one_node_applied_twice(sound: Histor
     assert "retry" in [violation.rule for violation in damaged.violations]
 
 
-def test_checker_reports_a_put_without_context_that_fails_to_replace_a_sibling(
+def test_checker_reports_an_old_version_that_survives_a_put_without_a_causal_context(
     sound: History,
 ) -> None:
     damaged = copy.deepcopy(sound)
@@ -325,7 +327,7 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_checker_counts_a_garbage_collected_write_as_lost_only_if_the_overwriting_write_is_lost(
+def test_checker_counts_a_garbage_collected_write_as_lost_only_if_its_successor_is_lost(
     collected, destroyed, left, lost
 ) -> None:
     def state(writers):

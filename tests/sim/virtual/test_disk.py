@@ -39,7 +39,7 @@ def test_power_loss_after_a_truncation_keeps_the_synced_bytes_that_were_not_cut_
     assert kept == {b"synced", b"synced+torn"}
 
 
-def test_process_exit_loses_no_written_data() -> None:
+def test_simulated_disk_keeps_unsynced_writes_when_the_process_exits() -> None:
     disk = SimulatedDisk("n1", Random(1))
     disk.lock("LOCK")
     disk.write("log", [b"not synced"])

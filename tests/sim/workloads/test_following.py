@@ -330,7 +330,7 @@ def test_replacing_two_replicas_of_a_partition_blocks_its_linearizable_keys(monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_writes_held_only_by_two_cut_off_machines_are_lost_without_the_last_copy_check(
+def test_check_before_node_replacement_saves_writes_held_only_by_two_cut_off_machines(
     is_removed, monkeypatch
 ):
     if is_removed:
