@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, TypeVar
 
 from dynamo_ray.add_ons import is_thread_or_set
@@ -79,7 +79,10 @@ def _run_interruptibly(work: Coroutine[Any, Any, T]) -> T:
         loop = thread.submit(runner.get_loop).result()
         task = loop.create_task(work)
         try:
-            return thread.submit(loop.run_until_complete, task).result()
+            running = thread.submit(loop.run_until_complete, task)
+            while not running.done():  # an endless wait misses a signal that arrives as it begins
+                wait([running], timeout=0.1)
+            return running.result()
         finally:
             loop.call_soon_threadsafe(task.cancel)
             thread.submit(runner.close).result()
