@@ -1,7 +1,7 @@
 """Storage nodes and coordinators as Ray actors. This is the only package that imports ray.
 
-Ray is slow to import, and reads its environment variables only then. So code that must load without
-it writes `actors.fleet`, which imports that module at its first use.
+Importing Ray is slow and freezes its environment settings. To postpone that import, other packages
+access submodules as attributes, such as `actors.fleet`, which are imported on first use.
 """
 
 from importlib import import_module

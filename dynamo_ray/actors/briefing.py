@@ -1,4 +1,4 @@
-"""A node's or coordinator's short status for polling, which does not grow with the cluster.
+"""Builds a member's short status, whose size is independent of the cluster's size, for polling.
 
 The status omits the parts of the membership view that the caller already has. The functions are
 pickled by value, so that they also run in members of older releases.

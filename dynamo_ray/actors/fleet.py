@@ -97,7 +97,7 @@ class ClusterInfo:
 
 
 def known_machines(info: ClusterInfo) -> list[Machine]:
-    """Return the responsive storage machines, identified by a Ray label or a file on the disk."""
+    """Return the machines that are set up to host storage nodes and that currently respond."""
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 
@@ -260,7 +260,7 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return {member: short status}, without the membership records that the view `known` has."""
+    """Query `actors`; return {name: short status}. Replies omit membership data that is `known`."""
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)
@@ -311,7 +311,7 @@ def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
 def dir_for_new_node(
     cluster: str, machine: str, view: View, statuses: Mapping[str, Mapping[str, Any]]
 ) -> Path:
-    """Return the cluster's data directory, after checking that `machine` has a recent release."""
+    """Return the data directory for a new node. Raises if the release on `machine` is too old."""
     if not (folders := data_dirs(statuses)):
         raise UnavailableError(
             1,

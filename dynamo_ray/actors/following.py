@@ -75,7 +75,7 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """If this coordinator leads, match the nodes to Ray's machines; return True on a change."""
+        """Add, drain or replace nodes if this coordinator is the leader; return True if it did."""
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

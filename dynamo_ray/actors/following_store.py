@@ -33,7 +33,7 @@ def read_journal(cluster_id: bytes) -> Journal:
 
 
 def write_journal(cluster_id: bytes, journal: Journal) -> bool:
-    """Save the `--follow-machines` journal. Return False if the same or a later version exists."""
+    """Save the journal of automatic node changes; return False if another writer was first."""
     key, packed = f"{cluster_id.hex()}/{journal.version:016x}", msgpack.packb(journal.to_dict())
     if ray_internals.kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
         return False

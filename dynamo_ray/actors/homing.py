@@ -60,7 +60,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return the actor moves and coordinator starts or stops that the coordinator `me` must do."""
+    """Return the pending work of coordinator `me`: actors to move, coordinators to add or stop."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []
@@ -99,7 +99,7 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
-    """Yield a restart action for each unresponsive member whose disk has a new Ray node id."""
+    """Yield a restart for each silent member that is not pinned to the Ray node with its disk."""
     cluster = info.config.name
     nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}

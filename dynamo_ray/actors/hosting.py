@@ -74,7 +74,7 @@ class HostedServer:
         return {**status, "pid": os.getpid()}
 
     def view_rows(self, wait_s: float) -> list[Any]:
-        """Return the serialised membership view, or [] if the server is not up after `wait_s`."""
+        """Return the serialised membership view, or [] if the server is not up within `wait_s`."""
         concurrent.futures.wait([self._first_attempt], timeout=wait_s)
         # A view is immutable, so this thread can serialise it without holding up the event loop.
         return [] if self.server is None else list(self.server.view.to_rows())

@@ -62,7 +62,7 @@ def record(temp_dir: str, cluster: str, member: str, worker: str) -> None:
 
 
 def read(cluster: str, member: str, temp_dir: str = "") -> MachineLogs:
-    """Return a member's logs under `temp_dir`, by default the directory of this worker's Ray."""
+    """Return a member's logs on this machine. `temp_dir` overrides Ray's temporary directory."""
     found = MachineLogs([], [])
     for logs in Path(temp_dir or ray_internals.temp_dir()).glob("session_[0-9]*/logs"):
         for entry in (logs / "dynamo_ray" / cluster).glob("*/worker-*"):

@@ -109,7 +109,7 @@ _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one i
 
 @contextmanager
 def short_waits() -> Iterator[None]:
-    """Shorten, within the block, this thread's timeout for checking data directories via Ray."""
+    """Use a shorter timeout for this thread's checks of remote data directories in the block."""
     token = _inspect_s.set(SHORT_INSPECT_S)
     try:
         yield
@@ -118,7 +118,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the responsive machines whose data directory `folder` has a file naming its disk."""
+    """Return the responsive machines that have a disk name file in the data directory `folder`."""
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -132,8 +132,8 @@ def spread_machines(
 ) -> list[Machine]:
     """Return the machines that can hold the data directory `folder` of a `--spread` cluster.
 
-    Each is identified by a name on its disk. Missing names are generated, not written, for the Ray
-    node ids in `only` (default: all). `copies` is the number of machines that a new cluster needs.
+    A machine with an unnamed disk gets a new name, which is not saved yet. `only` limits this
+    naming to the given Ray node ids. `copies` is the number of machines that a new cluster needs.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -147,7 +147,7 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Save each new machine's name in its data directory `folder`; return all named machines."""
+    """Try to write each new machine's name to its disk; return all machines with a named disk."""
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()
@@ -158,7 +158,7 @@ def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
 
 
 def name_disks(folder: str, machines: Sequence[Machine]) -> None:
-    """Save each new machine's name in `folder` there, or undo all and raise DataDirectoryError."""
+    """Write each new machine's name to its disk. On failure, undo and raise DataDirectoryError."""
     if not (new := [one for one in machines if one.is_new]):
         return
     named = {one.name for one in try_to_name(folder, new)}
@@ -199,8 +199,8 @@ def _inspected(folder: str) -> list[RayNode]:
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
     """Check the data directory `folder` on Ray nodes; cache and return {Ray node id: Disk}.
 
-    A Disk has the disk's identifying name and any problem in using it. `names` maps the id of each
-    Ray node to check to the name to give its disk if unnamed ("" to write nothing).
+    A Disk has the disk's name and any problem in using the disk. The keys of `names` are the Ray
+    nodes to check. Each value is a name to write if the disk has none yet ("" writes nothing).
     """
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}
@@ -339,7 +339,7 @@ def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
 
 
 def own_machine(spread_dir: str = "") -> Machine:
-    """Return this process's machine. Its name is "" unless it is set up to host storage nodes."""
+    """Return the local machine, with the name "" if it is not set up to host storage nodes."""
     labels: Mapping[str, Any] = ray.get_runtime_context().get_node_labels()
     if not spread_dir and MACHINE not in labels:
         return Machine("", "", LOOPBACK)

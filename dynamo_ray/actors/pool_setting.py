@@ -1,7 +1,7 @@
 """A flag in Ray's key-value store: whether a running cluster keeps one coordinator per node.
 
-A cluster that an older release started has no entry. Its coordinators stay as they are, because an
-operator may have chosen their number.
+Clusters started by older releases lack the flag. Their number of coordinators is never adjusted
+automatically, because an operator may have chosen that number.
 """
 
 from __future__ import annotations

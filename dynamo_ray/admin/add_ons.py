@@ -18,10 +18,10 @@ class MergedValue(Protocol):
 
     @property
     def identity(self) -> Hashable:
-        """A value that is equal for two CRDTs if readers see the same contents in both."""
+        """A comparison key: two CRDTs have equal keys if their visible contents are the same."""
 
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
-        """Return (payload, dot) for a write by `writer` that resets `state` to this CRDT value."""
+        """Return the (payload, dot) to write so that a key in `state` gets this CRDT's contents."""
 
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value

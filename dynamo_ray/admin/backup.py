@@ -165,7 +165,7 @@ class _BackupWriter:
             raise failed.args[0] from None
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
-        """Let a worker thread iterate over the async iterator `pages`, run in the event loop."""
+        """Yield the items of `pages` in a worker thread, fetching each one in the event loop."""
         while (page := runtime.call_in_loop(self._next(pages), self._loop)) is not None:
             yield page
 

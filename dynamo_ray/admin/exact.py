@@ -127,8 +127,8 @@ async def keys_of(
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield a partition's linearizable keys, in batches small enough to read in one request.
 
-    Raises UnavailableError unless a majority of the owners can list the keys. If the cause is lost
-    Paxos state and the set `lost` is given, adds the partition to that set instead.
+    Raises UnavailableError unless a majority of the owners can list the keys. If `lost` is given,
+    a partition whose owners have lost their Paxos state is added to `lost` instead of raising.
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.

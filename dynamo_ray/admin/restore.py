@@ -172,7 +172,7 @@ class _Restorer:
         self._partition = self._bytes = 0
 
     async def run(self, reader: Reader | None = None) -> RestoreResult:
-        """Merge in the backup, or overwrite the values that `reader` scans; return the report."""
+        """Restore the keys and return the report. Overwrites if `reader` is given, else merges."""
         tasks: set[asyncio.Task[None]] = set()
         try:
             async for partition, saved in self._source.states():
@@ -192,7 +192,7 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return live states of the backed-up keys `saved`; count the partition's other keys."""
+        """Return the current states of the keys `saved`. Also count keys that the backup lacks."""
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):
@@ -257,7 +257,7 @@ class _Restorer:
         yield from batches.values()
 
     async def _at_owners(self, batch: _Batch, work: _Work) -> None:
-        """Await `work` on a batch of keys. If their replicas change, regroup the keys and retry."""
+        """Await `work(batch)`. If the ring changes, regroup the keys by their owners and retry."""
         retries, left = StaleRingRetries(), [batch]
         while left:
             part = left.pop()
@@ -281,7 +281,7 @@ class _Restorer:
         return sorted(member.name for member in members if member.node in self._failed)
 
     async def _merge(self, batch: _Batch) -> None:
-        """Merge backed-up keys into their replicas; raise RestoreStoppedError if under W fsync."""
+        """Send backed-up keys to their owners. Raises RestoreStoppedError unless W store them."""
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
         # from a backup (core/replica/dot_allocator.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
@@ -291,7 +291,7 @@ class _Restorer:
             raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
 
     async def _fetch(self, held: dict[bytes, bytes], batch: _Batch) -> None:
-        """Read a batch of keys from their replicas, and merge them into `held`, {key: state}."""
+        """Read the current states of a batch of keys from their owners, into the dict `held`."""
         message = Fetch(batch.keys, batch.partitions)
         answers = await self._ask_all(batch.owners, batch.epoch, message)
         fetched = [answer for answer in answers if isinstance(answer, Fetched)]

@@ -94,7 +94,7 @@ class ExactRestorer:
         return self._done
 
     def _root_of(self, key: bytes) -> bytes:
-        """Return the root key of the multi-key object (say, a set) that has `key`, else `key`."""
+        """Return the root key if `key` is a part of a multi-key object, or else `key` itself."""
         return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
@@ -113,10 +113,10 @@ class ExactRestorer:
             (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
 
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
-        """Compare a partition's linearizable keys in the cluster with the backup's, `saved`.
+        """Compare the cluster's linearizable keys in a partition with the backed-up keys `saved`.
 
         An overwriting restore counts or deletes the keys that the backup lacks. A dry run returns
-        the backup's keys that a tombstone would keep deleted; a real run returns an empty set.
+        the keys that would stay deleted because of a tombstone; a real run returns an empty set.
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
@@ -188,7 +188,7 @@ class ExactRestorer:
         return not self._is_same(row, found) and not self._has_expired(row)
 
     def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether a backed-up key (say, a lock) has expired, but has a live value again."""
+        """Return whether a key's backed-up value has expired and the key is in use again."""
         return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
@@ -211,7 +211,7 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether a backed-up key has expired. In a multi-key object, only the root can."""
+        """Return whether a backed-up key has expired. False for parts of a multi-key object."""
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

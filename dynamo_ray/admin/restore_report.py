@@ -42,7 +42,7 @@ class Outcome(StrEnum):
 
 @dataclass(slots=True)
 class RestoreCounts:
-    """The numbers of keys by what a restore did to them, or by what it would do in a dry run."""
+    """The number of keys with each outcome of a restore. A dry run gives predicted numbers."""
 
     restored: int = 0
     """Keys that got the backup's value, and had none or an older one."""
@@ -65,7 +65,7 @@ class RestoreCounts:
 
     @property
     def not_restored(self) -> int:
-        """The number of keys whose value differs from the one in the backup after the restore."""
+        """The number of keys that the restore leaves different from the backup."""
         return self.stay_deleted + self.keep_newer + self.merged
 
     def add(self, outcome: Outcome, count: int = 1) -> None:
@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """Key counts by how the backup's version relates to the cluster's: newer, concurrent, etc."""
+    """Counts of backed-up keys that are new to the cluster, newer, concurrent or already known."""
 
     new: int = 0
     newer_in_backup: int = 0
@@ -139,7 +139,7 @@ class RestoreResult:
         return self.ordinary.not_restored + self.shared.not_restored + exact
 
     def advice(self, option: str = "overwrite=True") -> str:
-        """Return advice on keys that were not restored or that the backup lacks; "" if none."""
+        """Return a message for the user if the restore or the backup is incomplete, or else ""."""
         if not self.not_restored:
             return self.lacking
         keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"

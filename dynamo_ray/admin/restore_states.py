@@ -43,7 +43,7 @@ class _Contents(NamedTuple):
 
 
 def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
-    """Predict the outcome of merging a key's backup state `saved` with its live state `held`."""
+    """Predict the outcome of merging a key's backed-up state into its current state `held`."""
     if held in (None, saved) and _is_plain(saved):
         return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
@@ -61,7 +61,7 @@ def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
 
 
 def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_ms: int) -> Decision:
-    """Plan the write that replaces a key's current state `held` with the backup's, `saved`."""
+    """Return the write that resets a key from its current state `held` to the backup's state."""
     if held == saved and _is_plain(saved):
         return Decision(Outcome.PRESENT, False, saved)
     both = merge(held or saved, saved)
@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Classify a key that the backup lacks by its live state `held`; None if it has no value."""
+    """Return the restore outcome for a key that the backup lacks; None if deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

@@ -76,7 +76,7 @@ class Reader:
             yield effect
 
     async def exact_keys(self) -> int:
-        """Estimate the number of linearizable keys in the cluster, from the nodes that answer."""
+        """Estimate the cluster's number of linearizable keys from the responsive nodes' counts."""
         ring = self._nodes.ring
         statuses = await self._nodes.statuses([member.node for member in ring.members])
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
@@ -180,7 +180,7 @@ async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[lis
 
 
 def key_before(prefix: bytes, max_len: int) -> bytes:
-    """Return the greatest key of up to `max_len` bytes that sorts before `prefix`, or else b""."""
+    """Return the last possible key that sorts before `prefix` (b"" if none), as a scan cursor."""
     if not prefix or not prefix[-1]:
         return prefix[:-1]
     return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(max_len, b"\xff")

@@ -79,7 +79,7 @@ class NodeStatus:
 
     @property
     def label(self) -> str:
-        """The state as tables show it: `draining` or `drained` if the node is up with weight 0."""
+        """The node's state for display. A node that is up with weight 0 is draining or drained."""
         if self.state != "up" or self.weight:
             return self.state
         return "draining" if self.owned else "drained"
@@ -235,7 +235,7 @@ def _fast_path(answer: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
-    """Add `live_keys` to a node's counts if its old release omits it, using the stored keys."""
+    """Return a node's counts with `live_keys`, which is estimated if an old release omits it."""
     stored = counts.get("keys", 0)
     return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 

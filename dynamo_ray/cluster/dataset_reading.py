@@ -97,7 +97,7 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return the Dataset values for `key`, one per output row. Normally there is one row.
+    """Return the cells of the Dataset's `value` column for `key`: normally one, for one row.
 
     `shared` counts the siblings that are CRDTs. More than one means that merging them failed, so
     each sibling gets its own row, unless `read_dataset` was called with siblings="list".

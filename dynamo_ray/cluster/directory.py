@@ -119,14 +119,14 @@ def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any
 
 
 def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[Path]:
-    """Return every path that the nodes or this machine's records give as the data directory."""
+    """Return the cluster's data directory paths, from the nodes' statuses and the local profile."""
     profile = load_profile(cluster)
     saved = [Path(profile.data_dir)] if profile and profile.data_dir else []
     return {*actors.fleet.data_dirs(statuses), *saved}
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
-    """Save defaults for the next start. Return False if `folder` does not hold this cluster."""
+    """Save settings in CLUSTER.json for the next start; False if `folder` lacks this cluster."""
     stored = read_stored(folder)
     if stored is None or stored.config.cluster_id != cluster_id:
         return False

@@ -33,7 +33,7 @@ def machines(ray_address: str) -> list[Machine]:
 
 
 def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
-    """Return `arguments` plus the machines that `start` would choose, for a dry run."""
+    """For a dry run, return a copy of `arguments` with the machines that `start` would choose."""
     stored = directory.read_stored(folder)
     if not (stored.spread if stored else arguments.spread):
         return replace(arguments, machines=machines(ray_address))
@@ -45,7 +45,7 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
 
 
 def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
-    """Check that the cluster can be created, then write an id file to each new data disk."""
+    """Check that the cluster can be created, then write an identifying name to each new disk."""
     if any(one.is_new for one in arguments.machines):
         preparing.check_start(folder, name, arguments)
         preparing.check_writable(folder)

@@ -17,7 +17,7 @@ class Logs(NamedTuple):
 
 
 def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
-    """Read the logs of a Ray cluster that has only this machine. Ray need not be running."""
+    """Return a member's logs from a single-machine Ray cluster, which need not be running."""
     return _merged([read(cluster, member, temp_dir)], 1)
 
 

@@ -259,7 +259,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return how many partitions `node` of the cluster `name` may still have to rebuild."""
+    """Return the number of partitions that `node` may still have to copy from other replicas."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))

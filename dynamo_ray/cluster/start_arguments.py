@@ -178,7 +178,7 @@ class StartArguments:
             )
 
     def applied_to(self, config: ClusterConfig) -> ClusterConfig:
-        """Return the config with which a stopped cluster starts. Raises SettingsError."""
+        """Apply these arguments to a stopped cluster's saved `config`, or raise SettingsError."""
         self._check_fixed(config)
         settings = changed(config.settings, self.settings)
         # The arguments may come from a script that is older than the last change.
@@ -224,7 +224,7 @@ class StartArguments:
         return encryption_mode(self.encrypt) if self.encrypt else before
 
     def redis(self, before: int | None) -> int | None:
-        """Return the Redis port to serve (None: off), by default the last run's port `before`."""
+        """Return the requested Redis port, or else the previous port `before`. None means off."""
         return before if self.redis_port is None else plain_port(self.redis_port)
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
@@ -296,7 +296,7 @@ def check_can_follow(config: ClusterConfig) -> None:
 
 
 def secret_with_redis(advice: str) -> SettingsError:
-    """Return the error for a Redis port together with encrypt="secret", ending with `advice`."""
+    """Return a SettingsError saying that a Redis port cannot be combined with encrypt="secret"."""
     return SettingsError(
         f"a Redis port cannot be combined with encrypt={SECRET}, because Redis clients need"
         f" certificates for TLS; {advice}"

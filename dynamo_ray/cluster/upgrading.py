@@ -171,7 +171,7 @@ def execute(
 
 
 class Rollout:
-    """A rolling restart, run under the upgrade lock. `task`, say "upgrade", labels its output."""
+    """A rolling restart, run under the upgrade lock. `task` names the operation in messages."""
 
     def __init__(
         self, cluster: str, timeout_s: float, encrypt: str | None = None, task: str = "upgrade"
@@ -211,12 +211,12 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save changed settings in CLUSTER.json, before the members in `waiting` restart."""
+        """Save a new encryption mode in CLUSTER.json, if any members are `waiting` to restart."""
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        """Return (the cluster's status, names of members that must restart even if up to date)."""
+        """Query the cluster; return (its status, names of the members with a forced restart)."""
         return actors.rolling_restart.observe(self._cluster), self._forced
 
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:

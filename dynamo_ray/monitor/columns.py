@@ -58,7 +58,7 @@ class Block:
                 columns[place] = _packed(self._padded(column))
 
     def known(self, series: Series) -> bytes:
-        """Return a byte per poll: 1 if it recorded `series`, a (metric, member) pair, else 0."""
+        """Return a mask with one byte per poll: 1 if the poll has a value for `series`, else 0."""
         known = self._known.get(series, b"")
         return bytes(known) + bytes(len(self.times) - len(known))
 

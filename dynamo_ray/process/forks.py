@@ -85,7 +85,7 @@ def _name_of(thread: Path) -> str:
 
 
 def _is_log_of_another(worker: Any, pid: int) -> bool:
-    """Return whether Ray's log file names show another pid than `pid`, which indicates a fork."""
+    """Detect a fork: return whether the Ray worker's log files are named after a different pid."""
     try:
         pids = ray_internals.pids_in_log_names(worker)
     except OSError:

@@ -23,7 +23,7 @@ def memory() -> int:
 
 
 def cgroup_files(controller: str, name: str, v1_name: str) -> list[Path]:
-    """Return possible paths of the file `name` (v1: `v1_name`) in our cgroup and its parents."""
+    """Return a cgroup file's candidate paths, in this process's cgroup and all parent cgroups."""
     found = []
     with suppress(OSError):
         for line in OWN_CGROUPS.read_text().splitlines():

@@ -105,7 +105,7 @@ def _skip(*args: object, **options: object) -> None:
 
 @_needed_to("keep a new local Ray cluster offline (one that you start with `ray start` works)")
 def stay_offline(block: ExitStack, has_dashboard: bool = False) -> None:
-    """Patch Ray until `block` closes, so that a starting Ray node contacts no outside service."""
+    """Stop Ray from contacting cloud metadata and usage servers, until the ExitStack closes."""
     # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
     # Even if those are disabled, it queries the metadata servers of three clouds, and after
     # `ray start` it reports to Ray's makers that they are disabled.
@@ -121,7 +121,7 @@ def stay_on_loopback(block: ExitStack) -> None:
 
 @_falls_back(None)
 def skip_uv_upload(block: ExitStack) -> None:
-    """Keep Ray under `uv run` from uploading the working directory, until `block` is closed."""
+    """Turn off Ray's upload of the working directory under `uv run`, until the ExitStack closes."""
     constants = _ray("_private.ray_constants")
     block.enter_context(_replaced(constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
 
@@ -318,7 +318,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Make Ray hide more log lines: wrap its regex of skipped lines, once, in class `pattern`."""
+    """Hide more of Ray's log lines, by replacing Ray's filter regex with `pattern(regex)` once."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)
@@ -335,7 +335,7 @@ def task_worker() -> object:
 
 @_falls_back(None)
 def tell_driver(worker: Any, text: str, wall_s: float) -> None:
-    """Print `text` at the driver of the job for which Ray's internal Worker `worker` runs."""
+    """Print `text` in the output of this job's Ray driver. `worker` is Ray's internal Worker."""
     job = worker.current_job_id
     if not worker.core_worker.get_current_root_detached_actor_id().is_nil():
         job = job.nil()  # all drivers, because a detached actor outlives its own
@@ -344,7 +344,7 @@ def tell_driver(worker: Any, text: str, wall_s: float) -> None:
 
 @_falls_back(None)
 def tell_ancestors_driver(text: str, timeout_s: int) -> None:
-    """Print `text` at the Ray driver whose task is an ancestor of this process."""
+    """From a subprocess of a Ray task, print `text` in the output of the task's driver."""
     psutil = _ray("_private.services").psutil  # Ray's own copy
     words = psutil.Process(int(os.environ["RAY_RAYLET_PID"])).cmdline()
     flags = dict(word.split("=", 1) for word in words if "=" in word)
@@ -355,7 +355,7 @@ def tell_ancestors_driver(text: str, timeout_s: int) -> None:
 
 
 def _job_of(pids: list[int], logs: Path) -> Any:
-    """Return the Ray job id of the first Ray worker in `pids`, or else the nil id (all jobs)."""
+    """Return the job id of the first Ray worker in `pids`. Defaults to nil, meaning all jobs."""
     # RAY_JOB_ID is empty in a worker that Ray started in advance, but its log names the job.
     for pid in pids:
         for log in logs.glob(f"worker-*-{pid}.out"):

@@ -1,4 +1,4 @@
-"""Builds Arrow arrays of a given type from decoded values, without changing any of them.
+"""Builds Arrow arrays of a given type from Python values, without loss of information.
 
 pyarrow's own conversion would round numbers, drop fields and time zones, and take text for bytes.
 """

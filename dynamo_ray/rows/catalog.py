@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return the saved column types of the datasets under a key prefix, and their own prefixes.
+    """Return (merged column types, key prefixes) of the datasets whose keys may match `prefix`.
 
-    A dataset that was written with a longer or shorter prefix may be unrelated, so its types
-    count only if it has the columns in `key`, from which the rows' keys are built.
+    A dataset that was written with a longer or shorter prefix may be unrelated, so it is included
+    only if it has all the key columns that `key` names.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -181,12 +181,12 @@ class ColumnReader:
         return self._then(_int96 if is_int96 else self._counts, text)
 
     def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
-        """Return a time column's raw integers, with None for fastparquet's null marker (-2**63)."""
+        """Return a time column as raw integers. Nulls, including fastparquet's, become None."""
         missing = -(2**63) if self._writer.is_fastparquet else None
         return [None if n == missing else n for n in _integers(array, coarse)]
 
     def _unshifted(self, ns: int) -> int:
-        """Undo pyarrow's overflow, which adds 2**64 ns to Parquet INT96 timestamps before 1970."""
+        """Correct a pre-1970 Parquet INT96 timestamp, which pyarrow can read 2**64 ns too high."""
         fits = -(2**63) <= ns < 2**63
         if not fits and ns % 1000:  # Arrow has no nanoseconds this far from 1970
             return ns - 2**64

@@ -26,7 +26,7 @@ NULL_KEY = "drop the row, or set its key"
 
 
 def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
-    """Return the table column that holds each field path in `key`, such as `user` for `user.id`."""
+    """Return the top-level column of each key field: the field `user.id` is in column `user`."""
     heads = (one.partition(".")[0] for one in key)
     return [
         h if one not in names and h in names else one for one, h in zip(key, heads, strict=True)
@@ -36,7 +36,7 @@ def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
 def keys_of(
     batch: pa.RecordBatch, key: Sequence[str], prefix: bytes, may_be_empty: bool = False
 ) -> list[bytes | DynamoError]:
-    """Return each row's key, built from the `key` columns, or an error if they are invalid."""
+    """Return one entry per row: the key built from its `key` columns, or an error if that fails."""
     names = [name for name in key_columns(key, batch.schema.names) if name in batch.schema.names]
     columns = {name: _json_cells(name, batch[name], is_key=True) for name in names}
     encoder = RowEncoder(NULL_KEY)

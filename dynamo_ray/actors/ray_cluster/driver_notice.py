@@ -17,7 +17,7 @@ LIMIT_S = 20
 
 
 def main(text: str) -> None:
-    """Print `text` at the Ray driver whose task is an ancestor of this process, then exit."""
+    """From a subprocess of a Ray task, print `text` in the driver's output, and then exit."""
     signal.alarm(LIMIT_S)
     tell_ancestors_driver(text, LIMIT_S)
     os._exit(0)  # disconnecting from Ray would take time

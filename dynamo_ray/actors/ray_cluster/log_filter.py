@@ -30,6 +30,6 @@ class _SkipPattern:
 
 
 def expect_members(pids: Iterable[int] = ()) -> None:
-    """Hide Ray's warnings about too many worker processes, and about the death of these pids."""
+    """Hide two Ray warnings: that there are too many workers, and that one of `pids` has died."""
     _members.update(pids)
     ray_internals.filter_messages(_SkipPattern)

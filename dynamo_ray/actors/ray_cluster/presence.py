@@ -1,7 +1,7 @@
 """Finds out which of Ray's machines are reachable, being drained, or unreachable.
 
-With the settings of cluster.yaml, Ray lists a silent machine as alive for 15 minutes. So a task on
-Ray's head tries to connect to each machine whose nodes do not answer.
+Ray's own list can be stale: with cluster.yaml, a dead machine stays "alive" for 15 minutes. So if a
+machine's storage nodes do not answer, a task on Ray's head tries to connect to that machine.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return (reachable machines by name, those that Ray drains, names of unmounted disks).
+        """Return (reachable machines by name, names of draining machines, unmounted disks' names).
 
         `is_in_doubt(machine name)` says whether a machine may be down, and so must be probed.
         """
@@ -124,8 +124,8 @@ def _expected_disks(
 ) -> dict[str, set[str]]:
     """Return {Ray node id: names of the disks that should be mounted on that Ray node}.
 
-    A disk is expected if no other disk of the storage nodes `members` was last used at the Ray
-    node's IP address, or under its host name.
+    A Ray node should have the disk that `members` last used at the same IP address or host name.
+    An address or host name that matches several disks is ignored.
     """
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)

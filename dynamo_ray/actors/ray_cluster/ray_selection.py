@@ -28,7 +28,7 @@ def is_chosen(ray_address: str | None) -> bool:
 
 
 def needs_new_ray(ray_address: str | None) -> bool:
-    """Return whether to start a local Ray cluster: no existing one is selected, or "local" is."""
+    """Return whether Ray must be started locally, because no existing Ray cluster is selected."""
     is_local = wanted_address(ray_address) == LOCAL_ADDRESS and not is_connected()
     return is_local or not is_chosen(ray_address)
 
@@ -53,7 +53,7 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Wrap a `ray.init` call and remember its `options`; raise if connected with other options."""
+    """Record the `options` of a `ray.init` in the block. Raises if an open connection conflicts."""
     if options is IMPLICIT or not options:
         yield
         return
