@@ -90,7 +90,7 @@ class AsyncSharedSet(_AsyncShared):
         await self.difference_update((item,))
 
     async def remove(self, item: Any) -> None:
-        """Remove an item, or raise KeyError. Concurrent calls may all find the item."""
+        """Remove an item, or raise KeyError if absent. Concurrent removals may all succeed."""
         if not await self._key.apply(entries.remove_items({item}, self._field)):
             raise KeyError(item)
 
@@ -107,7 +107,7 @@ class AsyncSharedSet(_AsyncShared):
             await self._key.apply(edit)
 
     async def symmetric_difference_update(self, iterable: Iterable[Any]) -> None:
-        """Remove the items of `iterable` that a read finds, and add the others."""
+        """Read the set, then remove each given item that was present, and add the others."""
         items = checked_items(iterable)
         present = (await self.read()).intersection(items)
         added = entries.add_items([one for one in items if one not in present], self._field)
@@ -152,7 +152,7 @@ class AsyncSharedDict(_AsyncShared):
             await self._key.apply(entries.assign(checked, runtime.wall_ms()))
 
     async def discard(self, *fields: str) -> None:
-        """Remove those of the fields that exist. Concurrent changes of them stay."""
+        """Remove the fields, ignoring missing ones. A concurrent write to a field survives."""
         if fields:
             await self._key.apply(entries.remove_fields(set(fields)))
 

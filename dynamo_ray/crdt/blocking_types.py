@@ -143,7 +143,7 @@ class SharedSet(_Shared, MutableSet[Any]):
         self._call("discard", value)
 
     def remove(self, value: Any) -> None:
-        """Remove an item, or raise KeyError. Concurrent calls may all find the item."""
+        """Remove an item, or raise KeyError if absent. Concurrent removals may all succeed."""
         self._call("remove", value)
 
     @wraps_async(AsyncSharedSet.update)

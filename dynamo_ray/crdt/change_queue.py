@@ -46,7 +46,7 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Fail the change with a timeout. Once sent, only if its write can outlast its deadline."""
+        """Time out this change, unless it is part of a running write that will end in time."""
         if self.result.done():
             return
         if self.sent_until is None:

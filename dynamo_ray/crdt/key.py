@@ -220,7 +220,7 @@ class _Change:
     def _own_part(self) -> Value:
         """Return a CRDT delta with this change's additions, but not its removals.
 
-        The delta's causal context also covers this change's puts that announced a compaction.
+        The delta also marks as seen the unused entry ids of this change's compaction announcements.
         """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
@@ -228,7 +228,7 @@ class _Change:
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
     async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Return the key's latest read, and whether this client should merge its siblings."""
+        """Announce a compaction if needed. Return (latest read, whether to compact the key)."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
         return await self._announce_compaction(found)
@@ -327,9 +327,9 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client to merge `change` into the value, renewing the TTL.
+        """Wait for another client's compaction to include `change` and renew the key's TTL.
 
-        Returns None once that has happened, or the latest read if this client must compact instead.
+        Returns None on success. Otherwise returns the key's latest read, for the caller to compact.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -370,7 +370,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Put the merged siblings plus `change`, renewing the TTL; signal any waiting clients."""
+        """Write `compacted` plus `change` with a fresh TTL, then notify any waiting clients."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -409,7 +409,7 @@ class _Change:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Wait for another client to merge siblings. Return None on progress, else the last get."""
+        """Wait for another client to compact. Return None if it progresses, else the last read."""
         found = await self._get()
         state = state_of(found)
         notice = policy.first_notice(state)

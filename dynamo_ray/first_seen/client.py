@@ -1,6 +1,6 @@
-"""The client's side of `exact.first_seen` and `exact.forget_seen` (first_seen/logic/).
+"""The client code of `exact.first_seen` and `exact.forget_seen`, which deduplicate a stream.
 
-A call hashes its keys, and sends the digests to a coordinator with an id that identifies the call.
+`first_seen` sends hashes of the user's keys to a coordinator, which replies which ones are new.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ FORGOTTEN_CALLS = (
 
 
 class PreparedCall(NamedTuple):
-    """A `first_seen` call's arguments, built in the caller's thread to identify the Ray task."""
+    """The arguments of one `first_seen` call, ready to send: set name, key hashes and call id."""
 
     name: bytes
     digests: list[bytes]
-    caller: bytes
+    caller: bytes  # computed in the user's thread, where the Ray task can be identified
     run: object  # equal for a call and its repetition
 
 
@@ -137,7 +137,7 @@ def _digest(key: Any) -> bytes:
 
 
 class Unfinished:
-    """The ids of recently failed calls. A retry reuses the id, so its keys still count as new."""
+    """Remembers the ids of failed `first_seen` calls, so that a retry counts as the same call."""
 
     def __init__(self) -> None:
         self._callers: dict[object, list[bytes]] = {}  # several equal calls may have failed

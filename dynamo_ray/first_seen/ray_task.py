@@ -33,7 +33,7 @@ TELL_S = 60.0  # importing Ray is slow on a busy machine
 
 
 class TaskRun(NamedTuple):
-    """A run of a task. Processes that it forks belong to the same run."""
+    """The identity of one attempt of a Ray task, shared with any processes that the task forks."""
 
     task: bytes
     attempt: int
@@ -61,7 +61,7 @@ def current_run() -> TaskRun | None:
 
 
 def warn(text: str, stacklevel: int = 2) -> None:
-    """Issue a RuntimeWarning. Within a task, also tell its driver, which may not see its output."""
+    """Issue a RuntimeWarning. Inside a Ray task, also send the warning to the job's driver."""
     warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
     worker = None if forks.has_inherited_ray() else ray_internals.task_worker()
     if worker is not None or _descends_from_a_task():

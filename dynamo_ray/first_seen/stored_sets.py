@@ -1,9 +1,9 @@
 """Creates, checks and deletes the stored keys of a `first_seen` set (first_seen/logic/keys.py).
 
-The order of the steps lets damage be told from work in progress. A new log gets its first segment
-and its checksum record before the id names it. Forgetting marks the log as void, then deletes the
-id, then the log, and that flag last. So a log with added keys is always either named by the id or
-void.
+A set consists of a log, and an id key that points to the log. Creation writes the log's first
+segment and checksum before the id key. Deletion writes a VOID marker, then deletes the id key, the
+log, and the marker last. So a non-empty log with neither an id key nor a marker always means
+damage, never an operation in progress.
 """
 
 from __future__ import annotations
@@ -77,11 +77,11 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset the log's checksum if a restore has truncated the log. Return True if so.
+        """Reset the log's checksum if the set was restored from a backup. Return True if so.
 
         A backup is not atomic, so its checksum may cover log segments that the backup lacks. A
-        restore is detected by a jump in the version of the set's id key (`id_`), which otherwise
-        only the `accept-loss` command causes.
+        restore shows as a jump in the version of the set's id key (`id_`). The `accept-loss`
+        command causes the same jump, and is treated like a restore.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)

@@ -19,7 +19,7 @@ PUSH = "__pregel_push"
 
 
 class Refusal(Enum):
-    """Why a run may not write, as the end of a sentence that begins with the thread's name."""
+    """The reasons to reject a graph run's write. Each value is text for the error message."""
 
     CONTINUED = (
         "was continued by another run, so this run is refused;"
@@ -49,8 +49,9 @@ class Refusal(Enum):
 
 
 class Position(NamedTuple):
-    """The fields of a thread's state that reveal another run's write. Pruning changes none."""
+    """The fields of a thread's head record that are compared to detect another run's writes."""
 
+    # Pruning changes none of these.
     value_area: str
     epoch: int
     entry_count: int
@@ -73,10 +74,10 @@ def position_of(head: Head) -> Position:
 
 
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
-    """Return why the run may not write to the thread whose state is `head`, or None if it may.
+    """Return why the run `run_id` may not write to a LangGraph thread, or None if it may.
 
-    `seen` is the thread's state when the run read it or became its writer (`has_acquired`). It is
-    None for a caller that writes without reading, which therefore cannot have missed anything.
+    `head` is the thread's current state, and `seen` its state when the run read it or, if
+    `has_acquired`, first wrote to it. A run that never read (`seen` is None) may always write.
     """
     if head.writer == run_id or seen is None:
         return None
@@ -141,9 +142,9 @@ def is_open(answer: Write, writes: Sequence[Write]) -> bool:
 
 
 def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
-    """Return whether a graph has stored any progress since its interrupt was first resumed.
+    """Return whether a graph has stored checkpoints or task writes since it was first resumed.
 
-    `entries` are the latest checkpoint's writes. `asked` is the number of the interrupted run.
+    `entries` are the latest checkpoint's writes. `asked` is the epoch of the interrupted run.
     """
     inputs = [one.number for one in entries if one.task_id == NULL_TASK and one.epoch > asked]
     return bool(inputs) and head.entry_count - min(inputs) >= len(inputs)
@@ -155,5 +156,5 @@ def last_stop(writes: Iterable[Write]) -> int:
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether a later run has raised an interrupt since the resume value `answer`."""
+    """Return whether the resume value `answer` predates an interrupt raised by a later run."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

@@ -1,9 +1,9 @@
-"""Keeps a run from mixing its resume value for an interrupt with that of an unfinished run.
+"""Detects conflicts when two graph runs resume the same interrupt with different values.
 
-A new value replaces the old one, and the old run, if alive, is then refused. Two risks remain.
-First, LangGraph stores a value given without an interrupt id before using it, and passes it to the
-first interrupt that has no value. After a resume by id, the node's next interrupt would thus get
-the old value. Second, steps stored under the old value would be continued under the new one.
+Normally the new value replaces the old one, and the old run can no longer write. The new run is
+rejected instead in two cases. (1) The old value has no interrupt id but the new one has, so
+LangGraph would pass the old value to the graph node's next interrupt. (2) The old run is alive and
+has stored steps based on the old value, which the new run would continue with a different value.
 """
 
 from __future__ import annotations

@@ -71,12 +71,12 @@ register_configure_hook(ContextVar("dynamo_ray_watcher", default=WATCHER), inher
 
 
 def running_nodes() -> list[Chain]:
-    """Return the nodes within which the caller runs and which have not ended, outermost first."""
+    """Return the unfinished graph nodes that enclose the calling code, outermost first."""
     return [node for node in _nodes.get() if node.is_running]
 
 
 def starting_graph() -> Chain:
-    """Return the record that tracks the graph now making its first checkpointer call."""
+    """Return the Chain that tracks the graph now starting, creating one if there is none."""
     graph = _started.get()
     if graph is None or graph.is_graph or not graph.is_running:
         _started.set(graph := Chain(is_unreported=True))

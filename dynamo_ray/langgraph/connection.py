@@ -175,7 +175,7 @@ class ExactConnection(ABC):
     async def arun(self, work: Work[T], is_slow: bool = False) -> T:
         """Run `work` to completion for an asynchronous caller, even if the caller is cancelled.
 
-        `is_slow` marks work that may wait for other callers, so must not fill their thread pool.
+        Set `is_slow` if `work` may wait for other calls: it then stays out of their thread pool.
         """
 
     @abstractmethod

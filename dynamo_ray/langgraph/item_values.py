@@ -44,7 +44,7 @@ def loads(packed: bytes) -> Any:
 
 
 def _extension(value: Any) -> Any:
-    """Convert a value for msgpack. Types that LangGraph would alter or reject are handled here."""
+    """Convert a value that msgpack cannot pack to a plain type or a msgpack extension type."""
     for code, kind in COLLECTIONS.items():
         if type(value) is kind:
             return msgpack.ExtType(code, dumps(list(value)))

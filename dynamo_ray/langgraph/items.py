@@ -1,7 +1,7 @@
-"""Stores each LangGraph item in one linearizable key, and a very large value in extra pieces.
+"""Stores each LangGraph item in one linearizable key, and a very large value in extra chunk keys.
 
-Pieces never change, and count only once the item refers to them. Their name begins with the version
-of the item that they are to replace, which tells abandoned pieces from those of a put in progress.
+Chunks ("pieces") are immutable, and invisible until the item refers to them. A chunk's key includes
+the item version that its put expects, so cleanup can tell whether that put can still succeed.
 """
 
 from __future__ import annotations

@@ -60,8 +60,8 @@ class ThreadKeys:
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
         """Return the key for a page: a stored batch of old checkpoints (`ids`) and their writes.
 
-        `area` is a key prefix, and `last` the page's last position in the thread's log. `so_far`
-        has the page count, highest checkpoint id and highest position up to and with this page.
+        `area` is a key prefix, and `last` the log position of the page's last entry. `so_far`
+        summarizes this page and all earlier ones.
         """
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
@@ -81,7 +81,7 @@ class ThreadKeys:
         return [b"%b%d" % (start, index) for index in range(-(-large.size // PIECE_BYTES))]
 
     def split(self, area: str, large: BlobRef, value: bytes) -> dict[bytes, bytes]:
-        """Split `value` into chunks. Return them by key, as derived from the reference `large`."""
+        """Split `value` into chunks. Return {key: chunk}, with the keys that `large` refers to."""
         return {
             key: value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
             for index, key in enumerate(self.pieces(area, large))

@@ -1,4 +1,4 @@
-"""A run's writes to a thread: acquiring the thread, and committing waiting entries together."""
+"""Commits the checkpoints and task writes of one graph run to a LangGraph thread, in batches."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class Waiting:
 
 
 class GraphRun:
-    """The writer for one invocation of a graph with all its subgraphs, or for one direct caller.
+    """Commits the writes of a graph invocation and its subgraphs, or of code outside any graph.
 
-    It may be used by several threads or tasks. Once a commit has failed, all later ones fail.
+    Python threads and asyncio tasks may share it. Once a commit has failed, all later ones fail.
     """
 
     def __init__(self, thread: Thread, turn: Turn | None) -> None:
@@ -86,7 +86,7 @@ class GraphRun:
         self._known: dict[Name, str | None] = {}
 
     def begin(self, graph: Chain) -> GraphRun:
-        """Register this run as the writer for `graph`, which is starting. Return self."""
+        """Register this run as started, on behalf of the graph execution `graph`. Return self."""
         self._graph = graph
         self._driver, self.activity.latest_run = ref(_current_driver()), self._id
         _graph_runs[self._id], self._predecessor = self, _last_begun.get()
@@ -94,7 +94,8 @@ class GraphRun:
         return self
 
     def follow(self, previous: GraphRun) -> None:
-        """Inherit the `previous` run's last read: `update_state` may read twice, then write."""
+        """Count the checkpoint that the run `previous` read last as read by this run too."""
+        # `update_state` may read twice before it writes.
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
@@ -102,7 +103,7 @@ class GraphRun:
 
     @property
     def is_followed(self) -> bool:
-        """Whether this process has since begun another run of a graph on the thread."""
+        """Whether this process has started a newer graph run on the same LangGraph thread."""
         return self.activity.latest_run != self._id
 
     @property
@@ -111,7 +112,7 @@ class GraphRun:
         return self._graph is not None and self._graph.is_running and self._failure is None
 
     def knows_to_be_over(self, run_id: str) -> bool:
-        """Return whether the run `run_id` has surely ended, or was abandoned for this run."""
+        """Return whether another graph run, `run_id`, is known to be finished or abandoned."""
         if not _is_local(run_id):
             return not run_id  # a turn has ended it
         other = _graph_runs.get(run_id)
@@ -186,7 +187,7 @@ class GraphRun:
     def refuse(self, reason: Refusal) -> None:
         """Make this run's later writes fail with ThreadMovedOnError.
 
-        If `reason` is a competing resume in another process, they fail only if that run is alive.
+        If the conflict is with another process's resume value, they fail only if its run is alive.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -209,8 +210,8 @@ class GraphRun:
     ) -> None:
         """Commit a task's writes, or buffer them until LangGraph puts their checkpoint.
 
-        A graph may run ahead of its checkpoints. Writes are useless without their checkpoint, and
-        would be orphaned if that checkpoint were never stored.
+        LangGraph may put writes before the checkpoint that they belong to. Storing them at once
+        would leave them orphaned if that checkpoint never arrived.
         """
         name = entry.namespace, entry.id
         with self._mutex:
@@ -285,7 +286,7 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Send heartbeats from a resumed run's first stored result to its next root checkpoint."""
+        """Start or stop the heartbeat that shows that this run is still using a resume value."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -328,7 +329,7 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, clearing `is_unordered` on the first if it is the newest checkpoint."""
+        """Return `drafts`, with the first marked as in order if it is the newest checkpoint."""
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts
@@ -364,10 +365,10 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether entries written outside a graph stay valid despite concurrent writes.
+        """Return whether `drafts` may be committed although the LangGraph thread has changed.
 
-        That holds for task writes, for a fork of a checkpoint that was not the latest when read,
-        and for an overwrite of a checkpoint that no other caller has overwritten meanwhile.
+        Each must be a task's writes, a fork of a checkpoint that was already old when read, or an
+        overwrite of a checkpoint that no other caller has overwritten meanwhile.
         """
         for entry in drafts:
             if isinstance(entry, CheckpointEntry):

@@ -41,7 +41,7 @@ Configurable = Mapping[str, Any]
 
 @dataclass(eq=False)
 class Invocation:
-    """A call of a graph, with its subgraphs, on one thread."""
+    """One invocation of a graph, including its subgraphs, on one LangGraph thread."""
 
     run: GraphRun
     control: Any  # this and `graph` are held so that their ids stay unique
@@ -51,9 +51,9 @@ class Invocation:
 
 @dataclass
 class Read:
-    """Links a read outside a graph to a later write. Any `contextvars` copy can clear the link."""
+    """Holds the GraphRun of a checkpoint read made outside a graph, for a later write to reuse."""
 
-    run: GraphRun | None
+    run: GraphRun | None  # mutable, so that any copy of a `contextvars` context can clear it
 
 
 _reads: ContextVar[tuple[Read, ...]] = ContextVar("dynamo_ray_reads", default=())
@@ -98,9 +98,9 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the runs that may later write based on the caller's read, the likeliest first.
+        """Return the GraphRuns that must record a checkpoint read, the likeliest writer first.
 
-        Like the other methods, this must run in the `contextvars` context of the saver's caller.
+        Call this, like the other methods, in the `contextvars` context of the checkpointer call.
         """
         if invocation := self.invocation(thread, config):
             return [invocation.run]
@@ -122,7 +122,7 @@ class Runs:
         checkpoint_id: str | None,
         child: str = "",
     ) -> GraphRun:
-        """Return the run that is putting task writes, or the new checkpoint with id `child`."""
+        """Find or create the GraphRun that will commit a `put` or `put_writes` call."""
         invocation = self.invocation(thread, config)
         if invocation and invocation.caller and not invocation.caller.is_running:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)
@@ -167,7 +167,7 @@ class Runs:
             return self._by_control.get((id(control), thread.id))
 
     def _calling_node(self, thread: Thread) -> tuple[Chain, Invocation] | tuple[None, None]:
-        """Return the enclosing graph node that uses `thread` and its invocation, or two Nones."""
+        """Return (graph node, invocation) enclosing this call on `thread`, or (None, None)."""
         with self._mutex:
             for node in running_nodes():
                 if invocation := self._by_graph.get((id(node.graph), thread.id)):
@@ -176,13 +176,13 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Forget this context's last read of the thread, so that no later write is based on it."""
+    """Forget the caller's last read of a LangGraph thread, so that later writes do not use it."""
     if read := _read_of(thread):
         read.run = None
 
 
 def is_nested(configurable: Configurable) -> bool:
-    """Return whether a call comes from within a node, for instance from a subgraph."""
+    """Return whether a checkpointer call comes from inside a graph node, as a subgraph's does."""
     return TASK_ID in configurable
 
 
@@ -197,7 +197,7 @@ def writes_only_at_exit(configurable: Configurable) -> bool:
 
 @cache
 def check_langgraph() -> None:
-    """Raise an error if the installed LangGraph is too old for its runs to be told apart."""
+    """Raise an error if the installed LangGraph is older than the checkpointer supports."""
     try:
         installed = metadata.version("langgraph")
     except metadata.PackageNotFoundError:  # a program that only reads or prunes needs none

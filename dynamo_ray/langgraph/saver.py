@@ -1,4 +1,4 @@
-"""LangGraph's checkpointer interface. Sync and async methods share one coroutine each."""
+"""The LangGraph checkpointer. Each sync method runs the same coroutine as its async version."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         self._runs = Runs()
 
     def turn(self, thread_id: Any, *, ttl_s: float = 30.0, wait_s: float = 0.0) -> Turn:
-        """Return a context manager that reserves a thread, for `with` or `async with`.
+        """Return a lock on a LangGraph thread, for use in `with` or `async with`.
 
-        Within it, runs elsewhere are refused before any of their nodes starts. Entering raises
-        ThreadBusyError if another turn still holds the thread after `wait_s`. The lease is renewed
-        in the background, and expires `ttl_s` after its holder has died. If it is lost, the runs
-        within the turn are refused with TurnLostError.
+        While the lock is held, graph runs outside the block fail before any graph node starts.
+        Entering raises ThreadBusyError if the thread is still locked after `wait_s`. The lock is a
+        lease that is renewed in the background, and expires `ttl_s` after its holder has died. If
+        the lease is lost, the runs inside the block fail with TurnLostError.
         """
         _check_lifetime(ttl_s)
         if not isinstance(wait_s, int | float) or not wait_s >= 0:
@@ -281,7 +281,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> tuple[GraphRun, Work[RunnableConfig]]:
-        """Serialize a checkpoint before nodes mutate it. Return its run and a storing coroutine."""
+        """Serialize a checkpoint now. Return its GraphRun, and a coroutine that stores it."""
+        # Serializing cannot wait, because graph nodes may mutate the values.
         thread, namespace, parent = self._address(config)
         run = self._runs.for_writing(thread, config, namespace, parent, checkpoint["id"])
         invocation = self._runs.invocation(thread, config)
@@ -362,7 +363,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     # ---- deleting and copying
 
     def delete_thread(self, thread_id: str) -> None:
-        """Delete a thread with all its keys. A run that is continuing it is refused."""
+        """Delete a LangGraph thread and its keys. A run still using it fails at its next write."""
         self._connection.run(rewriting.delete(self._settled(thread_id)))
 
     async def adelete_thread(self, thread_id: str) -> None:

@@ -1,7 +1,7 @@
-"""A turn: a lease on a thread, under which only the holder's runs may write to it.
+"""`saver.turn`: a lease on a LangGraph thread, which lets only the holder's graph runs write.
 
-The lease tells others that the holder is alive. The turn's token in the thread's head is the fence:
-the next holder replaces it, so a paused holder cannot commit even if its clock says that it may.
+The lease shows that the holder is alive. Safety comes from a fencing token in the thread's head
+record: the next holder replaces the token, so a paused holder cannot commit, whatever its clock.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Turn:
 
 
 def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None:
-    """Return the `saver.turn` lock on this thread from the caller's config or context, if any."""
+    """Return the `saver.turn` lock that the caller took on the LangGraph `thread`, or None."""
     for turn in (configurable.get("turn"), *_entered.get()):
         if isinstance(turn, Turn) and turn._thread.keys.turn == thread.keys.turn:
             if not turn._is_over:
@@ -181,7 +181,7 @@ def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None
 
 
 def busy(thread: Thread) -> ThreadBusyError:
-    """Return the error for a run on a thread that another caller has locked with `saver.turn`."""
+    """Return the ThreadBusyError for a LangGraph thread that another caller has locked."""
     turn = _held.get(_name(thread))
     if turn is None or turn._is_left:
         return ThreadBusyError(thread.id, BUSY)
@@ -197,7 +197,7 @@ def _name(thread: Thread) -> tuple[int, int, bytes]:
 
 
 def _calling_generators() -> Iterator[FrameType]:
-    """Yield the generators on the stack of the current task or thread."""
+    """Yield the generator frames on the call stack of this asyncio task or Python thread."""
     frame, is_in_task = inspect.currentframe(), False
     while frame := frame and frame.f_back:
         flags = frame.f_code.co_flags

@@ -34,9 +34,9 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 
 
 class Edit(NamedTuple):
-    """A change of a shared value: remove the observed entries that match `removes`; add `adds`.
+    """A change of a shared set, dict or flag: entries to add, and a test for entries to remove.
 
-    `scope` lists the items or dict fields that `removes` can match, or ANYTHING (`subjects_of`).
+    `scope` lists the items or dict fields that the test `removes` can match; ANYTHING means all.
     """
 
     adds: tuple[Entry, ...] = ()
@@ -45,7 +45,7 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return what a removal can target to match `entry`: the entry, its dict field, ANYTHING."""
+    """Return the `Edit.scope` values that cover `entry`: itself, its dict field, and ANYTHING."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -87,7 +87,7 @@ def kind_of(entry: Entry) -> Kind:
 
 
 def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
-    """Return `wanted` if `value` is empty or has entries of that type, else the type of `value`."""
+    """Return the type of `value` (set, dict or flag), preferring `wanted` if it is ambiguous."""
     kinds = set()
     for entry in value.entries():
         kinds.add(kind_of(entry))

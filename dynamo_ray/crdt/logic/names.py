@@ -44,8 +44,8 @@ def union(*several: Iterable[Span]) -> Spans:
 def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
     """Return the dot (writer id, counter) assigned to a put that returned the clock `written`.
 
-    Every dot in that clock is the put's own, unless it is in the put's `context`. Returns None if
-    the put was a retry, and the clock shows only its deduplication marker instead of a dot.
+    The put's dot is one that `written` has and the put's `context` lacks. Returns None if there is
+    no such dot, which can happen when a storage node has deduplicated a retried put.
     """
     dots = [*written.beyond, *map(Dot._make, written.vector.items())]
     own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))

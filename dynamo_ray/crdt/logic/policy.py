@@ -37,7 +37,7 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether a periodic merge of siblings is due, judging by the dot's write counter."""
+    """Return whether the put with the dot `reserved` should trigger a periodic compaction."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
@@ -50,7 +50,7 @@ def should_compact(state: State) -> bool:
 
 
 def needs_notice(state: State) -> bool:
-    """Return whether to announce a merge of these siblings: one is large, and none has a TTL."""
+    """Return whether a client must tell other clients before it compacts the key's siblings."""
     return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
 
 
@@ -85,7 +85,7 @@ def poll_s(state: State) -> float:
 
 
 def first_notice(state: State) -> Dot | None:
-    """Return the dot of the oldest unexpired sibling by which a client announced a compaction."""
+    """Return the dot of the earliest compaction announcement still valid in `state`, or None."""
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]

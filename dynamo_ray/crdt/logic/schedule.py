@@ -28,7 +28,7 @@ C = TypeVar("C", bound=Change)
 
 
 class Schedule(Generic[C]):
-    """The unfinished changes of one shared value. A batch of several has at most `max_bytes`."""
+    """Batches the pending changes of one shared value, combining at most `max_bytes` at a time."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -62,7 +62,7 @@ class Schedule(Generic[C]):
         return key not in self._running and bool(self._start_batch(key))
 
     def finish(self, batch_key: Hashable) -> list[list[C]]:
-        """Mark the batch of changes for `batch_key` as ended. Return the batches to send next."""
+        """Record that the running batch for `batch_key` ended. Return the batches to start."""
         return self._forget(self._running.pop(batch_key))
 
     def withdraw(self, change: C) -> list[list[C]]:
@@ -125,7 +125,7 @@ class _Subjects:
                 del self._numbers[use]
 
     def must_wait(self, change: Change, number: int) -> bool:
-        """Return whether `change` conflicts with an earlier one that cannot be in its batch."""
+        """Return whether `change` must wait for an earlier, conflicting change to be written."""
         # Earlier changes only ever leave, so a use that has no conflict needs no second look.
         unchecked = self._unchecked[number]
         while unchecked:
@@ -138,6 +138,6 @@ class _Subjects:
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
-    """Return (True, x) for each item or field x that `edit` adds, (False, x) if it may remove x."""
+    """Return an (is_addition, item or field) pair for everything `edit` adds or may remove."""
     added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
     return added | {(False, subject) for subject in edit.scope} if edit.removes else added

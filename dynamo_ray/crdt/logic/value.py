@@ -1,13 +1,13 @@
 """The state of a shared set, dict or flag, and the merge of two or more states.
 
-A state has named entries, and the set of names that it has seen. A merge drops an entry if any
-state has seen its name but does not hold it. So a removal affects only the names that it read, and
-an old copy cannot bring a removed entry back. A small change is itself a state.
+A state holds entries with unique ids ("names"), and a causal context: all ids that it has seen. A
+merge drops an entry if any state has seen the id but lacks the entry. So a removal affects only the
+entries that it read, and an old copy cannot bring them back. A delta is itself a small state.
 
 Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), causal CRDTs.
 
-Invariants: `merge` is commutative, associative and idempotent. A state has seen the name of each of
-its entries. A name stands for the same entry in all states.
+Invariants: `merge` is commutative, associative and idempotent. A state's causal context includes
+the ids of all its entries. An id stands for the same entry in all states.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`, with ids derived from the dot of an earlier put."""
+    """Return a CRDT delta that adds `entries`. The dot `reserved` determines their unique ids."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -19,7 +19,7 @@ def reads_match_model(model: Model) -> Iterable[str]:
 
 
 def additions_kept(model: Model) -> Iterable[str]:
-    """Report acknowledged additions that the final read lacks, unless the same put removed them."""
+    """Report lost additions: those that were acknowledged, but never reached the final value."""
     for call, final in _acknowledged(model):
         is_due = any(one.call is call for one in lasting_additions(call.batch))
         if is_due and call not in final.changes:
@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield each acknowledged call, with the changes that the final read of its key includes."""
+    """Yield (call, the changes reflected in its key's final value) for each successful call."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:

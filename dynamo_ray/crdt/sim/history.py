@@ -84,7 +84,7 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The calls that a put or read reflects, and the additions that those calls made or removed."""
+    """The causal history of a put or read: the calls, additions and removals that it includes."""
 
     changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()

@@ -28,8 +28,8 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, `new` takes over the key that `holder` added, so that the retry's later calls find the
-    key already seen, however they are batched.
+    If so, `new` replaces `holder` as the call that added the key. The retried task thus sees the
+    key as new exactly once, even if it divides its keys among calls differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

@@ -152,7 +152,7 @@ class ChecksummedLog:
         return [reply for one in held for reply in self._ask(one.waiter)]
 
     def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
-        """Return the replies that waited for a checksum put, or none if it conflicted (None)."""
+        """Handle a checksum put's result (None: conflict). Return the replies now safe to send."""
         assert self._writing is not None
         record, self._writing = self._writing, None
         if version is None:

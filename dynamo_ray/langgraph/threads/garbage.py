@@ -63,10 +63,10 @@ def latest_only(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def survivors(entries: Sequence[Entry], keeps: Callable[[CheckpointEntry], bool]) -> list[Entry]:
-    """Return the checkpoints that `keeps` accepts, with their writes, in the order of `entries`.
+    """Return the log entries that survive a prune: checkpoints that pass `keeps`, with writes.
 
-    LangGraph rebuilds a `DeltaChannel` by replaying the writes of earlier checkpoints. The earlier
-    checkpoints needed for that are returned too, marked `is_hidden` so that users do not see them.
+    LangGraph rebuilds a `DeltaChannel` by replaying the writes of earlier checkpoints, so those
+    checkpoints survive too, hidden from users by `is_hidden`. The entries keep their order.
     """
     checkpoints = {
         (entry.namespace, entry.id): entry

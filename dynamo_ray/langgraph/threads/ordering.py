@@ -1,8 +1,8 @@
-"""Pure functions that order checkpoints that were not put in the order of their history.
+"""Pure functions that sort a LangGraph thread's checkpoints into the order of their history.
 
-LangGraph orders checkpoints by id, but ids follow the clocks of their writers. So a run's new
-checkpoint comes after all that were stored before it, whatever its id. A checkpoint that is put
-again keeps its place, an imported one takes the place of its id, and none comes before its parent.
+Checkpoint ids are timestamps, so clock skew can misorder them. A checkpoint that a run creates
+therefore sorts after all those stored earlier, whatever its id. An overwritten checkpoint keeps its
+place, an imported one is sorted by its id, and no checkpoint sorts before its parent.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Rank = tuple[str, int]  # an id, and how many places after it
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
     """Return whether an imported or rewritten checkpoint can count as the thread's newest.
 
-    `stored` holds the ids of `entry` and of its parent, each only if already in the thread's log.
+    `stored` tells whether the ids `entry.id` and `entry.parent` are already in the thread's log.
     """
     if latest is not None and entry.id == latest.id:
         return True

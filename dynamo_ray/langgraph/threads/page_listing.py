@@ -35,7 +35,7 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Parse keys into committed batches of checkpoints. Set `has_gap` if a batch is missing."""
+        """Advance past the keys `listed`, and return the committed history pages among them."""
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

@@ -71,7 +71,7 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
 
 def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
-    """Move old checkpoints from a full head record to own keys. Return (new head, keys to put)."""
+    """Move old log entries out of a full head record. Return (new head, {key: page} to put)."""
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]

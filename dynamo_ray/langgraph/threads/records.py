@@ -20,7 +20,7 @@ ROOT = ""  # the namespace of the outermost graph
 
 
 class BlobRef(NamedTuple):
-    """A reference to a separately stored value: value number `number` of run number `epoch`."""
+    """A reference to a large value in separate keys, by its writer's epoch and a serial number."""
 
     epoch: int
     number: int
@@ -76,10 +76,10 @@ class Paged(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The mutable record of a thread.
+    """The root record of a LangGraph thread, which every commit replaces by compare-and-set.
 
-    An *area* is a random name under which keys are stored. A name is never used again once it has
-    left the head. An *epoch* is the time in which one run may write.
+    An *area* is a random key prefix for the thread's data, never reused once this record drops it.
+    The *epoch* is a fencing number: in each epoch, at most one graph run may write.
     """
 
     thread_id: str

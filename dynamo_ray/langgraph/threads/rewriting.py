@@ -20,7 +20,7 @@ Selection = Callable[[Snapshot, list[Entry]], Awaitable[list[Entry]]]
 
 
 async def delete(thread: Thread) -> None:
-    """Delete a thread. Runs that have read it are refused from then on."""
+    """Delete a LangGraph thread. Graph runs that read it earlier can no longer write to it."""
     state, attempts = await thread.read(), Attempts(thread)
     area = state.head.value_area
     while state.version and state.head.value_area == area:
@@ -30,7 +30,7 @@ async def delete(thread: Thread) -> None:
 
 
 async def prune(thread: Thread, select: Selection) -> None:
-    """Remove the entries that `select` does not return.
+    """Rewrite a LangGraph thread, keeping only the log entries that `select` returns.
 
     A live run is not disturbed: if it commits meanwhile, the prune starts again.
     """
@@ -111,7 +111,7 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Exempt the key prefix of `head` from cleanup, and put the history (`pages`) there."""
+        """Store `pages` for the future head record `head`, protected from garbage collection."""
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
         )

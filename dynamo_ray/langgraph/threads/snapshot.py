@@ -31,7 +31,7 @@ class StaleSnapshotError(Exception):
 
 
 class Snapshot:
-    """The entries of one namespace of a thread, or of all if `namespace` is None."""
+    """A consistent view of a LangGraph thread's log, limited to `namespace` unless it is None."""
 
     def __init__(
         self, connection: ExactConnection, keys: ThreadKeys, head: Head, namespace: str | None

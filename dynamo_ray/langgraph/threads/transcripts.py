@@ -1,7 +1,7 @@
 """Stores a `TranscriptChannel` as a full list of messages, from which LangGraph can restore it.
 
-Until restored from a list, the channel gives the checkpointer only its new messages. So only the
-run that writes the first message must build the list, and that run has seen every message.
+A new channel passes only its latest messages to the checkpointer, so the channel's first run
+accumulates them here. Later runs restore the channel from a list, and it then passes full lists.
 """
 
 from __future__ import annotations
