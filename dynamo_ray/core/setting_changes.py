@@ -66,7 +66,7 @@ def differences(old: Settings, new: Settings) -> dict[str, tuple[Any, Any]]:
 
 
 def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
-    """Return `old` updated with `given`, increasing dependent settings that `given` omits."""
+    """Return the settings `old` with the changes `given`, and dependent limits raised to fit."""
     before, chosen = flat(old), flat(given)
     new = before | chosen
 

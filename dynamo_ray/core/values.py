@@ -10,5 +10,5 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[T]) -> type[T]:
-    """Make `cls` a hashable dataclass with `__slots__`, immutable only for the type checker."""
+    """Make `cls` a hashable, slotted dataclass. Only the type checker enforces immutability."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

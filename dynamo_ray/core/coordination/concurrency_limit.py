@@ -47,14 +47,14 @@ class ConcurrencyLimit:
 
     @property
     def light_room(self) -> int:
-        """The bytes of requests that may still start before half the concurrency limit is used."""
+        """The request bytes that can be added while staying below half the concurrency limit."""
         return (self.size - 1) // 2 - self.in_progress
 
     @property
     def inline_keys(self) -> int:
-        """The limit on keys in flight for small requests on the coordinator's fast path in C.
+        """The most keys of small requests that the coordinator's C code may have in flight.
 
-        The limit grows with the round-trip time to the storage nodes.
+        The limit grows with the round-trip time to the storage nodes, to keep distant nodes busy.
         """
         trip_s = min(FAR_S, max([NEAR_S, *self._min_rtt_s.values()]))
         return int(TARGET_QUEUED / KEY_COST * trip_s / NEAR_S)

@@ -70,7 +70,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a request's size (`weight` bytes) plus the expected size of `reads` values."""
+        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
         return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
@@ -114,14 +114,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self.on_room(now, request.wall_ms)
 
     def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
-        """Start queued requests, because a fast-path request has finished and freed capacity."""
+        """Start queued client requests, now that a request handled in C has freed capacity."""
         if not self._fairness.waiting:
             return []
         self._now, self._wall_ms = now, wall_ms
         return self._effects()
 
     def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
-        """Stop counting a request that C code hands over to Python, which counts it again."""
+        """Undo the accounting of a request passed from C to Python, to avoid counting it twice."""
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
         elif isinstance(request.message, ClientGet):
@@ -229,7 +229,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._begin(Operation(before.request, before.results, group, self.routing))
 
     def _split_put(self, operation: Operation, send: Send[DataRequest]) -> None:
-        """Regroup a batch of puts by owner, after a ring change gave its keys different owners."""
+        """Split a batch of puts whose keys no longer share their owners after a ring change."""
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
         # Do not split while another node is minting these puts: a second mint would add siblings.

@@ -297,7 +297,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
 def _failure_of_all(message: NodeReply, count: int, kinds: Sequence[int]) -> list[Failure]:
     """Convert a node's refusal or malformed reply into a Failure for each of `count` operations.
 
-    `kinds` has the operation types in the client's request, for the error if the node is too old.
+    If the node's release is too old, the error text is chosen from the operation types `kinds`.
     """
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):

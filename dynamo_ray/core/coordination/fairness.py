@@ -75,7 +75,7 @@ class FairQueue:
         return (count + 1) * clients <= limit
 
     def is_light(self, request: QueuedRequest) -> bool:
-        """True if the request may skip the queue: it is small, and its client is nearly idle."""
+        """True if a request may skip the queue, as it and its client's other work are small."""
         message = request.message
         if request.client in self._queues:
             return False
@@ -135,7 +135,7 @@ class FairQueue:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a request's size (`weight` bytes) plus the expected size of `reads` values."""
+        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:

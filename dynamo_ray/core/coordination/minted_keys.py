@@ -18,7 +18,7 @@ OVERLOADED_TEXT = "the storage nodes are overloaded"
 
 
 class MintedKeys:
-    """The versions that a node assigned to a batch of puts. `live`: indexes of accepted puts."""
+    """The versions created for a batch of puts. `live` has the indexes of the accepted puts."""
 
     # Class-level defaults save time, because most puts change few of them.
     _failures: Sequence[Failure] = ()
@@ -30,11 +30,11 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
-        """Store `minted`, the reply of the first node that assigned versions to a batch of puts.
+        """Record the versions (`minted`) that the first node to reply created for these puts.
 
-        `w` is the write quorum. If a second node may apply the same puts (`may_repeat`, or a
-        retry), each key's clock gets a marker for a possible duplicate. Return True if markers were
-        added, in which case the first node must be sent the marked states too.
+        `w` is the write quorum. If the puts are retries, or another node may also apply them
+        (`may_repeat`), they are marked as possible duplicates in their keys' clocks. Return True if
+        that changed any state, which must then also be sent back to the node that replied.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.

@@ -86,9 +86,9 @@ class Operation(KeyGroup):
     def retry_parts(
         self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]
     ) -> list[Part] | None:
-        """Readdress a request that a node refused (`call`) to the keys' owners in the new `ring`.
+        """Readdress the refused request `call` to its keys' owners in the new `ring`.
 
-        Return one message per node, or None if a retry is impossible, e.g. as a node seems down.
+        Return one message per new owner, or None if no retry is possible (e.g. one seems down).
         """
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
@@ -138,7 +138,7 @@ def calls_of(
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
-    """Return the nodes that the messages `sent` are for, directly or by hinted handoff."""
+    """Return the recipients of the messages `sent`, and the owners named in their hints."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -192,7 +192,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
     def take_over(
         self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
     ) -> tuple[list[CoordinatorEffect], list[tuple[ToNode, SentCall]]]:
-        """Continue a request on the slow path after the fast path has started it.
+        """Continue in Python a client's request that the fast path in C has started.
 
         `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
         client already has its answer. Returns (effects to perform, calls that still await a reply).
@@ -263,7 +263,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     @abstractmethod
     def _resume(self, group: G, sent: S) -> None:
-        """Resend the request `sent`, refused for a ring mismatch, after gossip with its node."""
+        """Retry the request `sent`, now that views were exchanged with the node that refused it."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:
@@ -290,7 +290,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Start a queued request's next batch of keys. Return the bytes charged to the client."""
+        """Send the next keys of a queued request. Return their fair-queueing cost in bytes."""
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))

@@ -104,9 +104,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel a batch of puts to `node`, as its keys no longer all have the same owners.
+        """Withdraw this batch of puts from `node`, because a ring change separated its keys.
 
-        Return True if no other node is applying the batch, so that it can be split by owners.
+        Return True if the batch can now be regrouped by owners: no other node is applying it.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -210,7 +210,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count a put's healthy owners, plus, for a sloppy quorum, fallbacks needed to reach W."""
+        """Count the healthy nodes that can store the put, adding fallback replicas only up to W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
@@ -298,9 +298,9 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Resend a put to fallback replicas that are free again, hinted for owners that lack it.
+        """Reuse fallback replicas that are no longer needed, for owners that still lack the put.
 
-        A fallback replica is free again if the owner that it substituted for has acked after all.
+        A fallback replica is no longer needed once its original owner has acknowledged the put.
         """
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []

@@ -96,10 +96,10 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Retry those puts of the batch `group` that a node refused, preferably at another node.
+        """Return new batches that retry the refused puts of `group`, preferably at another node.
 
-        `outcome` has that node's result for each put, and `slow` holds nodes to try last. Return
-        the batches to retry, which are none if the node refused no put or every put.
+        `outcome` has the first node's result for each put, and `slow` holds nodes to try last. Only
+        a partly refused batch is retried here: if all or no puts were refused, return [].
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

@@ -73,7 +73,7 @@ class Speculation:
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record the count (`mints`) and latencies of puts that C code sent `node`, for hedging."""
+        """Update the hedging budget and latency estimate from puts that C code sent to `node`."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         self._sample(node, took_s)
 
@@ -83,7 +83,7 @@ class Speculation:
                 self._latencies[node].add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
-        """Start the timer for hedging a put sent to `node`. Return its start time-out (seconds)."""
+        """Start a put's hedging timer. Return the seconds that `node` has to begin the put."""
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO)
@@ -114,7 +114,7 @@ class Speculation:
             self.slow -= {node}
 
     def forget_slow(self, nodes: frozenset[bytes]) -> None:
-        """Stop marking `nodes` as slow: they seem down or were removed, so no ack would do it."""
+        """Clear the slow flag of down or removed `nodes`, which will send no reply to clear it."""
         self.slow -= nodes
 
     def on_tick(self, now: float) -> None:

@@ -127,7 +127,7 @@ class Observation(NamedTuple):
 
 
 class ProbeCall(NamedTuple):
-    """The timing of one request of a staleness test. `is_stale`: a read missed the test write."""
+    """The timing of one request that measures staleness, and whether it returned stale data."""
 
     node: str
     sent: float

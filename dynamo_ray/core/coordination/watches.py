@@ -1,11 +1,11 @@
 """Watches linearizable keys for changes on behalf of clients, by subscribing at the owners.
 
-A client's watch lasts while a majority of the owners still has it. Every committed change reaches a
-majority too, so at least one of those owners reports it. A single owner that is down, stale or
-ahead does not end the watch.
+A client's watch stays valid while a majority of the key's owners keep their subscriptions. Every
+committed change also reaches a majority, so at least one subscribed owner reports the change. One
+owner that is down, or has an older or newer value, therefore does not end the watch.
 
-An owner that is suspected, or whose poll fails, counts as having ended all its watches. A node ends
-the watches of a partition that it gives away, so a changed ring needs no attention here.
+All subscriptions at an owner count as ended if the owner is suspected or a poll of it fails. Ring
+changes need no handling here: a node ends a partition's subscriptions when it stops owning it.
 """
 
 from __future__ import annotations

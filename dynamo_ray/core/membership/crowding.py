@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.ring import Ring
 
 
 class Crowding(NamedTuple):
-    """The partitions with two replicas on one machine, or in one zone, although avoidable."""
+    """The partitions that needlessly have two replicas on one `machine` or in one `zone`."""
 
     machine: tuple[int, ...]
     zone: tuple[int, ...]

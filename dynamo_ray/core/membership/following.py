@@ -1,12 +1,12 @@
 """Decides when to add, drain, remove and replace storage nodes as Ray's machines come and go.
 
-One coordinator leads. In each round it compares the ring with Ray's machines, writes its decisions
-to the journal, and then performs their effects. An effect is repeated until an observation shows
-its result, so a round can be interrupted anywhere.
+One coordinator leads. In each round it compares the ring with Ray's machines, saves its decisions
+in a journal, and then acts on them. Each action is repeated until its result is observed, so a
+round can be interrupted anywhere.
 
-A new node always starts without slots, which is harmless however late Ray starts it. Only a node
-that is up becomes a replacement. If no new machine has one to spare, a temporary node with weight
-0 starts beside another node, copies the lost node's data, hands it on, and is removed.
+A new node owns no partitions, so a late start by Ray does no harm. Only a running node can replace
+a lost one. If no unused node is available, a temporary node starts on a machine already in use. It
+rebuilds the lost node's data, transfers that data to other nodes, and is then removed.
 """
 
 from __future__ import annotations
@@ -61,19 +61,19 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a membership update that removes `node` and stops autoscaling onto its machine."""
+    """Return a view update that removes `node` and bars automatic new nodes on its machine."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
 
 
 def is_left_empty(machine: str, view: View) -> bool:
-    """Return whether autoscaling must add no node on `machine`, as an operator removed one."""
+    """Return whether an operator removed a node from `machine`, so autoscaling must avoid it."""
     return _id_of(machine) in view.removals
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
-    """Return the id for a node that holds a lost node's data until another machine can take it.
+    """Return the id for a temporary node, which replaces a lost node until its data can move on.
 
     The id is derived from `name`, so that any coordinator can recognise the node as temporary.
     """
@@ -109,21 +109,21 @@ class Follower:
             self.journal, self.changed_at = journal, now
 
     def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
-        """Return whether this coordinator may lead autoscaling, as the leader left or is silent."""
+        """Return whether the autoscaling leader has left or timed out, and so may be replaced."""
         return (
             self.journal.leader not in coordinators
             or now - self.changed_at > self._leader_timeout_s
         )
 
     def renewed(self) -> Journal:
-        """Return the next version of the autoscaling journal, with this coordinator as leader."""
+        """Return the next revision of the autoscaling journal, naming this coordinator leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
         return replace(journal, version=journal.version + 1, leader=self._me)
 
     def needs_statuses(self, seen: Observation) -> bool:
-        """Return whether nodes may need adding or removing, so their statuses must be fetched."""
+        """Return whether autoscaling may have work to do, and so needs the nodes' statuses."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
         has_work = self.renewed().has_work or bool(_temporary(seen))
@@ -134,8 +134,8 @@ class Follower:
     ) -> tuple[Journal | None, list[FollowerEffect]]:
         """Decide which nodes to add, drain or replace, given the observed cluster state `seen`.
 
-        `problems` has the previous round's error messages. Return (the journal of decisions to
-        save, or None; the effects to run once the journal is saved).
+        Return (journal, effects). The caller must save the journal of decisions, unless it is None,
+        before running the effects. `problems` has the error messages from the last round's effects.
         """
         starting = self.journal.starting
         gone = filter(seen.is_gone, [*seen.members.values(), *starting])
@@ -321,7 +321,7 @@ class _Round:
         return [one for one in self._seen.members.values() if one.node in self.journal.emptying]
 
     def _is_kept(self, node: Member) -> bool:
-        """Return whether to cancel draining `node`: its machine is staying and may hold data."""
+        """Return whether to stop draining `node`, because its machine is no longer leaving."""
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
         return has_weight and self._seen.stays(node.machine) and not self._is_ending(node)
 
@@ -390,7 +390,7 @@ class _Round:
         return ""
 
     def _end(self, lost: Member) -> str:
-        """Decide to replace or remove the dead node `lost`. Return "", or the reason to wait."""
+        """Record a decision to replace or remove node `lost`. Return why it must wait, or ""."""
         if not self._seen.slots[lost.node]:
             replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
@@ -411,7 +411,7 @@ class _Round:
         return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
-        """Return a running node that can replace `lost`, or else try to add one and return None."""
+        """Return a running node to replace `lost`. If none exists, try to add one; return None."""
         seen, ring = self._seen, self._seen.placement.ring
         temporary = [one for one in self._emptying() if seen.stays(one.machine)]
         spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))
@@ -451,11 +451,11 @@ class _Round:
         self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
-        """Return why node `old` cannot be replaced yet, as decided in `ending`, or "" if it can.
+        """Prepare the replacement of node `old`. Return the reason to wait, or "" if ready.
 
-        If `old` is up again, first drain it into its replacement, so that no data that only `old`
-        has is lost. The resulting ring is the same. The decision cannot be cancelled instead,
-        because a coordinator that was the leader earlier may still publish it.
+        If `old` has come back, its data is first moved to the new node, because `old` may have the
+        only copy of some writes. The decision to replace it (`ending`) cannot be cancelled, because
+        a former leader among the coordinators may still publish that decision.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

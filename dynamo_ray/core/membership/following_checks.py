@@ -105,10 +105,10 @@ class Observation:
         return self.is_unused(node) and holds_nothing(self.statuses[node.name])
 
     def other_owners(self, node: Member) -> list[Member]:
-        """Return the nodes that share a partition with `node`.
+        """Return the other owners of the partitions that `node` owns.
 
-        If there are none, return every other node that owns a partition, because any of those may
-        just have transferred a partition to `node`.
+        If `node` appears to own nothing, return the owners of all partitions: any of them may have
+        just transferred a partition to `node`.
         """
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}
@@ -122,7 +122,7 @@ def holds_nothing(status: Mapping[str, Any]) -> bool:
 
 
 def objection(seen: Observation, lost: Member) -> str:
-    """Return the first reason not to remove the node `lost`, or ""."""
+    """Return why automatic removal of the dead node `lost` is unsafe now, or "" if it is safe."""
     checks = [host_is_back, zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
     checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it, no_place]
     return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)

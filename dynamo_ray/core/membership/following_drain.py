@@ -15,10 +15,10 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Choose new nodes for the partition replicas `slots`. Return {replica number: new node}.
+    """Return {replica number: target node} for moving the replicas `slots` off draining nodes.
 
-    Partitions with fewer than W live copies are skipped. Each new node is up, on a machine that has
-    no other copy of the partition and gets none from the pending node replacement `ending`.
+    Partitions with fewer than W live copies are skipped. Each target is up, and its machine has no
+    other copy of the partition, even after the pending node replacement (`ending`) completes.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

@@ -35,7 +35,7 @@ def with_owner(row: Row, copy: int, node: int) -> Row:
 class Layout:
     """A mutable assignment of partition replicas to numbered nodes, used to plan a rebalance.
 
-    Lists of per-node loads have one extra, last entry for the replicas that have no owner.
+    In the lists indexed by node, an extra last entry stands for the unassigned replicas.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class Layout:
             self._count(row, count)
 
     def takers(self, partners: Row) -> int:
-        """Return a bitmask of the nodes that may join the nodes `partners` as a partition's owner.
+        """Return a bitmask of the nodes that may co-own a partition with the nodes `partners`.
 
-        These are the nodes outside the partners' zones, else off their machines, else all others.
+        Only the best available class qualifies: in another zone, on another machine, or any other.
         """
         found = self._takers.get(partners, 0)
         if not found:

@@ -66,7 +66,7 @@ def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
 
 
 def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
-    """Return whether all `nodes` run the same settings revision, other than `config_revision`."""
+    """Return whether all `nodes` run one revision of the settings that is not `config_revision`."""
     published = published_configs(nodes)
     return len(published) == 1 and config_bits(config_revision) not in published
 

@@ -91,7 +91,7 @@ def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Mach
 
 
 def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
-    """Return the Ray nodes that should store data, but have no machine name on their disks yet.
+    """Return the Ray nodes whose disks must be given a machine name, so that they can hold data.
 
     Ray's head node stores data only if the other machines are too few for `copies` replicas,
     because no storage node or coordinator can be restarted while the head node is down.
@@ -183,7 +183,7 @@ def local_node_count(cores: int, copies: int, requested: int | str) -> int:
 def partitions_for(nodes: int, minimum: int, machines: int = 1) -> int:
     """Return the number of partitions for a new cluster of `nodes` nodes, at least `minimum`.
 
-    The target is 8 per node, rounded up to a power of two, and 1,024 or more on several machines.
+    Aim for 8 per node, rounded up to a power of two. Multi-machine clusters get at least 1,024.
     """
     wanted = min(1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length(), MAX_FAST_PARTITIONS)
     return max(minimum, wanted, ROOM_TO_GROW if machines > 1 else 0)

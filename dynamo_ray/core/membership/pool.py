@@ -75,7 +75,7 @@ def coordinator_of(node: str) -> str:
 
 
 def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict[str, str]:
-    """Filter `homes`, {coordinator: intended machine}, for the coordinators that run elsewhere."""
+    """Return {coordinator: intended machine} for the coordinators running on another machine."""
     return {
         one.name: home for one in records if (home := homes.get(one.name)) and home != one.machine
     }
@@ -110,7 +110,7 @@ def find_leave_record(name: str, view: View) -> MemberRecord | None:
 def refutation(
     record: MemberRecord, claim: MemberRecord, wall_ms: int, random_bytes: bytes
 ) -> MemberRecord:
-    """Return a coordinator's membership `record`, renewed to refute a `claim` that it has left.
+    """Return a newer copy of a coordinator's `record`, to refute a false `claim` that it left.
 
     The copy gets an incarnation id, made from `wall_ms` and `random_bytes`, that is greater than
     the one in `claim`. It therefore wins when views are merged.

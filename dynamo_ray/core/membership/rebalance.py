@@ -81,9 +81,9 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Even out how often each node is first in a preference list, by changing one planned move.
+    """Swap a planned move for another if that balances how often each node is the first owner.
 
-    If that helps, replica `copy` of `partition` stays, and its owner gives away another instead.
+    The move of replica `copy` of `partition` is undone, and its source gives up another replica.
     """
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
@@ -107,15 +107,15 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
     """Return the cost of moving a partition replica from the node `source` to the node `taker`.
 
-    The cost is how many more partitions the other owners (`partners`) share with `source` than with
-    `taker`. Cheap moves keep the distinct preference lists few, so requests batch better.
+    The cost is low if the partition's other owners (`partners`) share many partitions with `taker`
+    and few with `source`. Such moves add few distinct preference lists, so requests batch better.
     """
     old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
 
 
 def _keep_positions(before: Row, after: Row) -> Row:
-    """Reorder the owner list `after` so that nodes also in `before` keep their positions."""
+    """Return the new owners `after`, ordered so that owners in `before` keep their positions."""
     new = (node for node in after if node not in before)
     return tuple(node if node in after else next(new) for node in before)
 
@@ -123,7 +123,7 @@ def _keep_positions(before: Row, after: Row) -> Row:
 class _Relief:
     """Moves replicas directly from nodes that own too many to nodes that own too few.
 
-    A node gives if it is at least `surplus` above its fair share, and takes if `deficit` below.
+    A node's load must be `surplus` above its fair share to give replicas, `deficit` below to take.
     """
 
     def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
@@ -164,7 +164,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield replicas that node `taker` may take, of partitions that its usual peers co-own."""
+        """Yield replicas to move to node `taker`, from partitions of its commonest co-owners."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -231,7 +231,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Return a (partition, owner position) from `slots` in no partition that `chain` moves."""
+    """Return a replica to move, as (partition, position), avoiding the partitions in `chain`."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

@@ -66,9 +66,9 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Format a release's `version` for display next to `beside`, another (version, level).
+    """Return `version` for display, with the feature `level` if needed to tell releases apart.
 
-    The feature `level` is appended if the two releases differ in nothing else.
+    `beside` is the (version, level) of the other release that is displayed.
     """
     is_ambiguous = version == beside[0] and level != beside[1]
     return f"{version} (level {level})" if is_ambiguous else version

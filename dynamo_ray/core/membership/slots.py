@@ -86,7 +86,7 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return the partition replicas that `node` inherited from replaced or removed nodes."""
+        """Return the ownership entries of the replicas that `node` took from departed nodes."""
         if not self.view.removals:
             return {}
         found: dict[int, Slot] = {}

@@ -182,7 +182,7 @@ class Node:
 
     @property
     def to_rebuild(self) -> frozenset[int]:
-        """The possibly incomplete partitions that this node may now copy from other replicas."""
+        """The partitions that may lack writes here and are ready to be rebuilt from peers."""
         # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.source.inheriting
 
@@ -303,13 +303,13 @@ class Node:
         self._is_quiet = False
 
     def on_inline_logged(self, changes: FastChanges) -> int:
-        """Record writes that C code has already logged and acked. Return their log position."""
+        """Register writes that C code has logged and acknowledged. Return their log position."""
         self._appended = self.replica.queue.next
         self.replica.on_logged(changes, self._appended)
         return self._appended
 
     def ready_replies(self, done: FastResults) -> bytes:
-        """Return the encoded replies to a batch of reads that the fast path has handled.
+        """Return the encoded replies to `done`, a batch of reads that C code has handled.
 
         Return b"" if the batch also changed keys, or if earlier writes are not logged yet. The
         caller must then pass the batch to `on_fast_path`.
@@ -320,8 +320,8 @@ class Node:
     def fast_log_record(self, done: FastResults) -> Persist | None:
         """Return the log record for `done`, a batch of requests that C code has applied.
 
-        The caller must append the record at once and call `on_logged`. None means that `done` must
-        go to `on_fast_path` instead, e.g. because earlier writes are still waiting for the log.
+        The caller must append the record at once and call `on_logged`. Return None if there is
+        nothing that can be logged at once; the caller must then pass `done` to `on_fast_path`.
         """
         # If the append fails, the caller must call `on_fast_path` and then `on_append_failed`.
         changes, queue = done.changes, self.replica.queue
@@ -330,7 +330,7 @@ class Node:
         return fast_record(queue.next, changes)
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Note that `record`, with the writes of requests handled in C (`done`), is in the log.
+        """Finish the batch of requests `done`, which C code applied, once `record` is logged.
 
         Return the encoded replies to those requests, which may now be sent.
         """

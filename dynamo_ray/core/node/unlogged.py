@@ -39,7 +39,7 @@ class LogBacklog:
     def due(self) -> int:
         """The log position that must be fsynced before the node confirms any write as durable.
 
-        It is where the writes of a failed append were logged again, or NEVER until they are.
+        This is the position of the last retry of a failed append, or NEVER while a retry is due.
         """
         return NEVER if self._failed_keys else self._retry_position
 

@@ -49,7 +49,7 @@ class WriteAdmission:
 
     @property
     def log_failed(self) -> bool:
-        """Whether a log append has failed and the node has not yet begun a new incarnation."""
+        """Whether the node has yet to recover from a failed append to its write-ahead log."""
         return not self._replica.dots.begun
 
     @property
@@ -64,7 +64,7 @@ class WriteAdmission:
 
     @property
     def recheck_bytes(self) -> int:
-        """The bytes that the node may log before it must measure free memory and disk again."""
+        """The number of bytes that the node may log before rechecking its free memory and disk."""
         left = [self.memory.bound - self.memory.used] if self.memory.bound else []
         if (space := self.disk.space) is not None:
             left.append(space.free - space.reserve)

@@ -1,7 +1,7 @@
-"""Holds back hinted handoff after a loss of contact, until this node knows it is still a member.
+"""Pauses hinted handoff after a disconnection, until gossip shows that this node was not removed.
 
-Tombstones are removed without asking a node that was replaced or removed. If such a node returned
-and delivered its hints, deleted values would come back (rule joint-removal).
+The cluster collects tombstones without consulting removed or replaced nodes. If such a node
+returned and delivered its hints, deleted values would come back (rule joint-removal).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Contact:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return effects that gossip with reconnected `owners`, which hinted handoff awaits."""
+        """Return a gossip effect for each reconnected owner, so that hinted handoff can resume."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

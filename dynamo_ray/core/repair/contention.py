@@ -21,10 +21,10 @@ def in_sending_order(slots: Iterable[int]) -> list[int]:
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Count the sending nodes (sources) that compete for the busiest machine that `me` needs.
+    """Return how many sending nodes share the busiest machine used by node `me`'s transfers.
 
-    A source counts fully on its own machine, and on another by the fraction of its data that goes
-    there. Transfers that wait for an unreachable node do not count. The result is at least 1.
+    A sender counts as 1 on its own machine. On a receiving machine, it counts as the fraction of
+    its transfers that go there. Transfers with an unreachable end are ignored. The minimum is 1.
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}

@@ -39,7 +39,7 @@ class SlotReplacement:
 
     @property
     def partitions(self) -> frozenset[int]:
-        """The partitions that this node is taking over, pending confirmation by other owners."""
+        """The partitions for which this replacement node is not yet confirmed as an owner."""
         return frozenset(slot // self._copies for slot in self.slots) | self._unclaimed
 
     def on_placement(self, placement: Placement, doubted: frozenset[int]) -> None:

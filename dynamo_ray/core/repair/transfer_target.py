@@ -87,7 +87,7 @@ class TransferTarget:
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def must_keep(self, partition: int) -> bool:
-        """Return whether cleanup must spare `partition`, e.g. as this node owns or receives it."""
+        """Return whether this node must keep its data of `partition` rather than clean it up."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
@@ -96,9 +96,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return (index in `Ring.slots`, ownership version) of a replica that is being received.
+        """Identify the replica that this node is receiving in transfer `token` of `partition`.
 
-        Return None if no transfer of `partition` with the id `token` is in progress.
+        Return (its index in `Ring.slots`, its ownership version), or None for an unknown transfer.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

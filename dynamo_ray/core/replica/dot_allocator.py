@@ -51,10 +51,10 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Give `key`'s next write a new writer id, if a merge brought back an old id of this node.
+        """Prevent reuse of version ids (dots) after a merge took `key` from `before` to `after`.
 
-        `before` and `after` are the key's states around the merge. The node forgot the old id's
-        clock counter when it deleted the key, so reusing the id could give two versions one dot.
+        A merge can restore a writer id that this node used before it deleted the key. That id's
+        counter may be outdated, so the key's next write must use a new writer id.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

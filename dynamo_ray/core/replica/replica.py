@@ -339,7 +339,7 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return effects that send the other owners each key found to have an outdated duplicate.
+        """Return effects that tell the other owners about outdated duplicates found here.
 
         A retried put can be applied at two nodes, which gives it two versions. Once one of them is
         overwritten, the other is an outdated duplicate, which every owner must hide from reads.

@@ -47,7 +47,7 @@ class RequestPage:
 
 @value
 class FetchView:
-    """Effect: wait `after_s` seconds, fetch these nodes' membership view, then call `on_ring`."""
+    """Effect: after `after_s` seconds, fetch the ring from `nodes` for `PartitionScan.on_ring`."""
 
     nodes: Sequence[bytes]
     after_s: float

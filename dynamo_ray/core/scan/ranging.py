@@ -119,9 +119,9 @@ class PrefixListing:
         return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Remove from the keys listed so far (`held`) those that `node`'s `page` proves deleted.
+        """Drop from the listing `held` the deleted keys whose tombstones `node` has collected.
 
-        Such a key is not in `page`, and its ballot predates the node's removal of tombstones.
+        Such a key is absent from `node`'s `page`, and has a ballot below the collection cutoff.
         """
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)

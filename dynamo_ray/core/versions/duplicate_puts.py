@@ -91,10 +91,10 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def shown_puts(clock: Clock) -> set[bytes]:
-    """Return the ids of the puts that reads must return although `clock` marks them as replaced.
+    """Return the ids of the duplicated puts that `clock` marks as still visible to reads.
 
-    If a put was applied twice and one of its versions was replaced, reads normally hide the other.
-    These puts are exempt, because the key would otherwise have no version left.
+    A put that was applied twice has two versions. Once one is overwritten, reads normally hide the
+    other. The returned puts are exempt, because hiding them would leave the key with no version.
     """
     return _puts_with(_SHOWN, clock)
 
@@ -144,10 +144,10 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Return a freshly merged `state` without needless duplicate-put markers in its clock.
+    """Return the merged `state` with its duplicate-put markers pruned and corrected.
 
-    Markers record puts that may have been applied twice. This limits their number, and ensures
-    that they do not hide all of the key's versions from reads.
+    A marker is a clock entry for a put that may have been applied twice. Old markers beyond a limit
+    are dropped. If the markers would hide every version from reads, the versions are made visible.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

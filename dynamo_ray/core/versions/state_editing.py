@@ -52,10 +52,10 @@ def split_state(state: bytes) -> Pieces:
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Return {encoded dot: encoded version} for `pieces`, a key's state split into its versions.
+    """Return the encoded versions of one key (`pieces`), keyed by their encoded ids (dots).
 
-    An encoded dot names its writer by an index. In the result, these indexes refer to the list of
-    writer ids `table`, so that two states can be compared as bytes.
+    A dot stores its writer as an index into a list of writer ids. The dots are renumbered to use
+    the list `table`, so that the versions of two states can be compared as bytes.
     """
     own, versions = writer_table(pieces.clock), pieces.versions
     if own != table:
