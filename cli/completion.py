@@ -18,7 +18,7 @@ ANSWER_S = 2.0  # the shell is blocked meanwhile
 
 
 def completer_for(metavar: str) -> Callable[..., list[str]] | None:
-    """Return Typer's completion callback for a metavar, or None if its values are unknown."""
+    """Return the shell completion callback for a metavar such as NODE, or None if it has none."""
     words = [word for word in metavar.split("|") if word.islower()]  # `off` in PORT|off
     if not words and metavar not in _CANDIDATES:
         return None

@@ -23,10 +23,10 @@ QUORUM, EXACT_KEYS = "Quorum", "Exact keys"
 def option(
     help: str, *names: str, default: Any = None, empty: bool = False, **settings: Any
 ) -> Any:
-    """Declare a Typer option. If `empty` is true, the option accepts an empty string.
+    """Declare a Typer option. It rejects an empty string unless `empty` is true.
 
-    An unset shell variable expands to "", and an empty prefix, for example, matches every key. Set
-    `empty` only where "" cannot make the command modify something that the user did not name.
+    An empty string often comes from an unset shell variable, and as a prefix it matches every key.
+    Set `empty` only where "" cannot make the command modify something that the user did not name.
     """
     info: Any = typer.Option(default, *names, help=help, **settings)
     info.may_be_empty = empty

@@ -81,7 +81,7 @@ def show_parts(*parts: tuple[str, str]) -> None:
 
 
 def show_value(value: bytes) -> None:
-    """Print a stored value: byte for byte, except that a terminal gets it as readable text."""
+    """Print a stored value: as readable text to a terminal, and as raw bytes to a pipe or file."""
     if not sys.stdout.isatty():
         sys.stdout.flush()
         sys.stdout.buffer.write(value)

@@ -52,7 +52,7 @@ AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.IT
 
 
 def kind_of(key: bytes) -> KeyKind | None:
-    """Classify an internal key of LangGraph, Redis or `first_seen` by name; None for other keys."""
+    """Return which kind of add-on state `key` holds, judging by its name; None for a user's key."""
     if key.startswith(PREFIX):
         if key.startswith(ID_PREFIX):
             return KeyKind.SET_ID
@@ -83,7 +83,7 @@ def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
 
 
 def is_value_of(kind: KeyKind, value: bytes) -> bool:
-    """Return whether `value` looks like what the LangGraph add-on writes to this `kind` of key."""
+    """Return whether `value` has the format that the LangGraph add-on uses for keys of `kind`."""
     if kind is KeyKind.HEAD:
         return _is_head(value)
     if kind is KeyKind.TURN:
@@ -121,7 +121,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the multi-key object (e.g. LangGraph thread) with data in `key`, or None."""
+    """Map a data key to the id of its multi-key object, such as a LangGraph thread, or to None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)

@@ -75,7 +75,10 @@ class RestoreStoppedError(UnavailableError):
 
 
 class UnsafeChangeError(DynamoError):
-    """A membership change was refused, because `partitions` have fewer than `least` live copies."""
+    """A membership change was refused, because it would move under-replicated partitions.
+
+    `partitions` lists those partitions. `least` is the number of live replicas required.
+    """
 
     def __init__(self, partitions: Sequence[int], least: int) -> None:
         some = ", ".join(map(str, partitions[:5])) + (", …" if len(partitions) > 5 else "")
@@ -175,7 +178,7 @@ class NotANumberError(DynamoError, ValueError):
 
 
 class LockBusyError(DynamoError, TimeoutError):
-    """A lock was still held after `wait_s`. `holder` is the value of its key."""
+    """A lock could not be acquired in time. `holder` identifies its current holder."""
 
     retryable = True
 

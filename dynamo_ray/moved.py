@@ -179,7 +179,7 @@ class Moved(MetaPathFinder, Loader):
 
 
 def keep_names(package: str, *modules: str) -> None:
-    """Make `from package import name` also search the submodules `modules`, for older programs."""
+    """Keep old imports working: look up names missing from `package` in the given submodules."""
 
     def get(name: str) -> Any:
         # `from package import submodule` asks here first, and must not load the other modules.
@@ -195,6 +195,6 @@ def keep_names(package: str, *modules: str) -> None:
 
 
 def remember() -> None:
-    """Install the import hook for renamed modules, before hooks that would load a second copy."""
+    """Install the import hook for renamed modules. It goes first, so no module is loaded twice."""
     if not any(isinstance(one, Moved) for one in sys.meta_path):
         sys.meta_path.insert(0, Moved())

@@ -147,7 +147,7 @@ COMPRESSIONS = (
 
 
 def compression_of(path: Path, head: bytes) -> Compression | None:
-    """Return a file's compression, by its first bytes or, if it has no magic, by its name."""
+    """Detect a file's compression from its magic bytes or extension; None if uncompressed."""
     if head.startswith(b"PAR1\x15"):  # the name of a Parquet file may end in its inner codec
         return None
     by_magic = (one for one in COMPRESSIONS if one.magic and re.match(one.magic, head))

@@ -139,7 +139,7 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
 ) -> int:
-    """Dump keys to `sink`. Return about how many linearizable keys a default dump omits, else 0."""
+    """Write the dump to `sink`. Return roughly how many exact keys it omits (0 with `prefix`)."""
     from dynamo_ray.admin.scan import open_reader
 
     def write(page: Any) -> None:

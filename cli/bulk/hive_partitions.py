@@ -20,7 +20,7 @@ def partition_of(folders: Iterable[str]) -> dict[str, str | None]:
 
 
 def columns_above(path: Path) -> list[str]:
-    """Return the Hive partition columns that end `path`: ["year"] for `sales/year=2024`."""
+    """Return the column names in `path`'s trailing Hive folders: ["year"] for `a/year=2024`."""
     names = takewhile(FOLDER.fullmatch, reversed(path.parts))
     return list(partition_of(names))[::-1]
 

@@ -196,7 +196,7 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error message if an option is ambiguous between `row` and earlier rows, or "".
+        """Return an error message if a column name changes meaning at `row`, and otherwise "".
 
         `--key a.b` means the field "a.b" in a row that has one, and a nested field in other rows.
         """
@@ -211,10 +211,10 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Return the row without DynamoDB's or MongoDB's type wrappers, and a notice for the user.
+        """Strip DynamoDB or MongoDB type wrappers from `row`; return (row, notice for the user).
 
         Wrappers, such as {"S": "text"}, are kept if --key refers to one, as in `id.S`. For
-        compatibility, they are also kept in a MongoDB document keyed by one unwrapped field.
+        compatibility, a MongoDB document also keeps them if --key is one plain top-level field.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:

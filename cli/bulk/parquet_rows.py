@@ -116,7 +116,7 @@ class ParquetSource(Source):
     def _range_index(
         self, writer: WriterMetadata, names: list[str], columns: Columns
     ) -> dict[str, range]:
-        """Return {name: values} of a pandas RangeIndex, which is only in the file's metadata."""
+        """Rebuild a pandas RangeIndex from the file's metadata. Return {name: range}, or {}."""
         if writer.range_index is None:
             return {}
         name, values = writer.range_index

@@ -177,7 +177,7 @@ class TextReader:
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """Read the remainder of `line`, if it was truncated at the length limit; else return "".
+        """Read and return the rest of an overlong, truncated `line`; return "" for a whole line.
 
         To save memory, each word is replaced by "x": callers only look for the end of the row.
         """

@@ -9,7 +9,7 @@ ARRAY_ITEMS = 100  # of a longer array, only the ends are shown
 
 
 def object_text(value: bytes, width: int | None = None) -> str:
-    """Format a value written with `codec="objects"`, on one line if `width` is None; else ""."""
+    """Pretty-print a value stored with `codec="objects"`. Return "" for any other value."""
     if value.isascii():  # saves the imports
         return ""
     from pprint import pformat

@@ -143,9 +143,9 @@ class BaseClient:
         budget: TimeBudget,
         sent: asyncio.Future[bytes] | None = None,
     ) -> Written:
-        """Send the put of an `update`, retrying after time-outs, and return a Written.
+        """Write the new value of an `update` call, retrying after time-outs. Return a Written.
 
-        If the first attempt is already in flight, `sent` is its future.
+        If the first attempt is already in flight, `sent` is that attempt's future.
         """
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
@@ -196,7 +196,7 @@ class BaseClient:
         return UpdateLock(self._shared.turns, key)
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Await `wait()`. A hook that lets the blocking client move this step to its event loop."""
+        """Await `wait()`. CallerThreadClient overrides this to use the background event loop."""
         return await wait()
 
 

@@ -191,7 +191,7 @@ class Range(_BaseRange[T, Callable[[RowBuffer[T]], bool]], Iterator[T]):
                 raise StopIteration
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
-        """Show the next rows in a notebook, without consuming them."""
+        """Preview the iterator's next items in IPython or Jupyter, without consuming them."""
         while len(self._rows.read) <= SHOWN_ROWS and self._fetch_more(self._rows):
             pass
         rows = list(self._rows.read)
@@ -204,8 +204,7 @@ async def _page(
 ) -> RangeDone:
     """Fetch one page of keys for a prefix query, retrying at other coordinators if necessary.
 
-    If too few nodes reply, returns an incomplete page if `partial` is true, and otherwise raises
-    UnavailableError.
+    Raises UnavailableError if too few nodes reply, unless `partial` allows an incomplete page.
     """
     loop = asyncio.get_running_loop()
     retry_until = ends_at = loop.time() + timeout_s

@@ -25,7 +25,7 @@ class TimeBudget:
 
     @staticmethod
     def of(timeout_s: float | TimeBudget | None) -> TimeBudget:
-        """Return a TimeBudget of `timeout_s` seconds, or `timeout_s` itself if it is one."""
+        """Convert a time-out in seconds to a TimeBudget. A TimeBudget is returned unchanged."""
         if isinstance(timeout_s, TimeBudget):
             return timeout_s
         budget = TimeBudget(timeout_s)
@@ -52,7 +52,7 @@ class TimeBudget:
             self.spend(runtime.monotonic() - began)
 
     def step_s(self, usual_s: float | None = None) -> float | None:
-        """Return the time-out in seconds for the call's next step, without using up any budget."""
+        """Return the next step's time-out: the seconds left, or `usual_s` if there is no limit."""
         return usual_s if self._left_s is None else max(MIN_STEP_S, self._left_s)
 
     def spend(self, seconds: float) -> None:

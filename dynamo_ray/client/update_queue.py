@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """The in-process lock of one `update` on a key. `end` releases it, and is safe at any time."""
+    """An in-process lock on a key, for one `update` call. `end` can release it at any time."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 
@@ -38,7 +38,7 @@ class UpdateLock:
         return self._turns.try_take(self)
 
     async def take(self, timeout_s: float | None) -> None:
-        """Wait for the lock. After `timeout_s`, return without it: the update runs anyway."""
+        """Wait up to `timeout_s` for the lock. On a time-out, the update proceeds unlocked."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._turns.enqueue(self)
@@ -123,7 +123,7 @@ class UpdateQueue:
                 self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
 
     def _grant(self, key: bytes) -> None:
-        """Give the key's lock, if free, to the first waiter. If others wait, let it time out."""
+        """Give the key's lock to the first waiter. If the lock is held, schedule its expiry."""
         if (expiry := self._expiries.pop(key, None)) is not None:
             expiry.cancel()
         waiting = self._waiting.get(key)

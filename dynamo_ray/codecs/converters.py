@@ -93,7 +93,7 @@ class Choice(Converter):
 
 @dataclass
 class EnumMember(Converter):
-    """Stores an enum member as its `.value`, which callers may pass instead if `accepts_values`."""
+    """Converts an enum member to and from its `.value`. `accepts_values` allows raw values too."""
 
     kind: type[Enum]
     accepts_values: bool

@@ -120,7 +120,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
 
 
 class _Tagged(tuple[Any, ...]):
-    """A value that msgpack lacks, as (type tag, *fields).
+    """A tuple (type tag, *fields) that represents a value whose type msgpack does not support.
 
     Compared by identity, so that two encoded dict keys never collide.
     """

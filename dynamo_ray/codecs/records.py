@@ -18,7 +18,7 @@ _UNKNOWN = Converter()
 
 
 class Record(Converter):
-    """Converts a TypedDict for storage, field by field. The base of dataclass/model converters."""
+    """Converts a TypedDict field by field. Subclasses convert dataclasses and pydantic models."""
 
     def __init__(self) -> None:
         # Filled in later, because a field can refer to its own record.
@@ -59,7 +59,7 @@ class Instance(Record):
 
 
 class Dataclass(Instance):
-    """Converts a dataclass or NamedTuple to and from a dict. `parameters` names its init args."""
+    """Converts a dataclass or NamedTuple to and from a dict of its fields."""
 
     def __init__(self, kind: Any, parameters: set[str]) -> None:
         super().__init__(kind)

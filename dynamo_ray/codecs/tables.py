@@ -65,7 +65,7 @@ def _read(stream: Any) -> Any:
 
 
 class _Metadata:
-    """Checks an Arrow IPC message's FlatBuffer metadata. `table` arguments are byte offsets."""
+    """Checks that an Arrow IPC message is safe to read, by parsing its FlatBuffer metadata."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

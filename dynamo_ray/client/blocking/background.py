@@ -1,6 +1,6 @@
 """The background thread and event loop that the synchronous clients of a process share.
 
-Clients with `coordination="client"` share a second one.
+Clients created with `coordination="client"` share a separate thread and event loop.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class User(Protocol):
         """Close this client's connections immediately, because the event loop is shutting down."""
 
     def on_idle(self) -> None:
-        """A hook that the event loop calls when this client's call ends and no other is running."""
+        """A hook that runs after a call of this client ends, if no other call is in progress."""
 
 
 class Call:
@@ -147,7 +147,7 @@ class BackgroundLoop:
         return call.result()
 
     def finish(self, work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
-        """Run `work`, which closes a client. If the event loop then stops, join its thread."""
+        """Run the coroutine `work` to close a client. Join the loop's thread if it is ending."""
         closing = self.begin(work)
         if not self.in_own_thread and closing.wait(timeout_s):
             self.join()
@@ -161,9 +161,9 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Return a handle on which a thread of the client `user` can wait for an asyncio `future`.
+        """Wrap an asyncio `future` in a Call, on which a thread of the client `user` can block.
 
-        With `resume`, the handle waits for `resume(future)` instead. Runs in the event loop.
+        Runs in the event loop. If `resume` is given, the Call awaits `resume(future)` instead.
         """
 
         async def result() -> Any:
@@ -312,7 +312,7 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
 
 
 def detach_call() -> None:
-    """Exclude the current task, which may wait for long, from the client's calls in flight.
+    """Stop counting the current task as a call in flight. Used for long waits.
 
     Otherwise the task would delay `close`, and keep other threads from sending requests directly.
     """

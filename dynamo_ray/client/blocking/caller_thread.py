@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class CallerThreadClient(AsyncClient):
-    """A copy of an AsyncClient whose requests block, so that one call needs no event loop."""
+    """An AsyncClient with blocking requests, used to run calls like `update` in a user's thread."""
 
     def __init__(self, client: AsyncClient, blocking: BlockingClient, direct: DirectCalls) -> None:
         self.__dict__.update(client.__dict__)

@@ -147,7 +147,7 @@ class _Waiter:
         self._user = user
 
     def __call__(self) -> asyncio.Future[Any]:
-        """In the event loop, create the future of a request that its thread could not finish."""
+        """Return a future for a request that the event loop takes over from a blocking caller."""
         future = self._background.loop.create_future()
         self._adopted.put(self._background.adopt(future, self._user, self.resume))
         return future

@@ -188,7 +188,7 @@ class LockDriver:
             waiting.cancel()
 
     async def _sleep(self, most_s: float | None, *tasks: asyncio.Task[Any]) -> None:
-        """Wait up to `most_s` until the lock's state may have changed, or one of `tasks` ends."""
+        """Sleep until woken to recheck the lock, one of `tasks` ends, or `most_s` seconds pass."""
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sleepers[woken] = None
         limit_s = None if most_s is None else max(MIN_TIMER_S, min(most_s, CLOCK_CHECK_S))

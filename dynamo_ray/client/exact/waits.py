@@ -1,7 +1,7 @@
-"""Performs the reads and long polls behind a session's `exact.wait` calls (core/client/waits.py).
+"""Sends the reads and long polls for `exact.wait`. The state machine is in core/client/waits.py.
 
-The polls have their own connection, which closes shortly after the last wait. On a shared one, a
-blocking client's thread could take over the socket and leave replies unread (single_requests.py).
+Long polls use a dedicated connection, closed shortly after the last wait. A blocking client's
+thread could take over a shared connection and leave poll replies unread (single_requests.py).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """A client that is waiting for a key to change (`exact.wait`). Closing it ends the wait."""
+    """The client that called `exact.wait`. The wait ends if that client is closed."""
 
     closed: bool
 
@@ -110,7 +110,7 @@ class SessionWaits:
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Send the due reads and long polls that watch keys for changes; schedule the next run."""
+        """Send the reads and long polls that `exact.wait` needs now; schedule the next step."""
         self._is_scheduled = False
         if self._is_closed:
             return
@@ -161,7 +161,7 @@ class SessionWaits:
         self._schedule()
 
     async def _connect(self) -> None:
-        """Connect to a coordinator to long-poll for key changes, preferably not the last one."""
+        """Open the connection for long polls, preferring a different coordinator than last time."""
         session, before = self._session, self._chosen
         old = {one.name for one in serving(session.view) if published_level(one) < Level.MORE_EXACT}
         able = [one for name, one in session.channels.named().items() if name not in old]

@@ -26,7 +26,7 @@ IsAwaited = Callable[[int], bool]
 
 
 class DefaultTimeout(float):
-    """A float that marks a time-out as not set by the user, so the cluster's setting applies."""
+    """The type of a default time-out, which distinguishes it from one that the user passed."""
 
 
 class BatchOptions(NamedTuple):
@@ -39,7 +39,7 @@ class BatchOptions(NamedTuple):
     def overridden(
         self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
     ) -> BatchOptions:
-        """Return these options with non-None overrides. `name` labels `quorum` as "r" or "w"."""
+        """Return these options with the given values replaced. `name` is "r" or "w", for errors."""
         if quorum is None and strict is None and timeout_s is None:
             return self
         request = RequestOptions(
@@ -86,7 +86,7 @@ class BatchSender(Protocol):
     def release(self, rows: Rows) -> None: ...
 
     def unsent(self, since: float) -> Refused:
-        """Return the error reply for operations that timed out in the queue, entered at `since`."""
+        """Return the error for operations that were queued at `since` and timed out unsent."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
         """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""

@@ -171,7 +171,7 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Count operations. At a high rate, start routing keys to coordinators near their data."""
+        """Record `count` operations. If their rate is high, start choosing coordinators by key."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
@@ -195,9 +195,9 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the slowest recent ping to a coordinator's zone in seconds; infinity if unknown.
+        """Return the longest recent ping time, in seconds, to the zone of `channel`'s coordinator.
 
-        Also infinity if another coordinator is unhealthy, which suggests overload, not a fault.
+        Returns infinity if that time is unknown, or if any other coordinator is unhealthy.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
@@ -211,9 +211,9 @@ class Channels:
         return bool(self._table)
 
     def for_key(self, key: bytes) -> Channel | None:
-        """Return the channel to a coordinator on a machine that stores `key`, if routing by key.
+        """Return the channel to a coordinator on a machine that stores `key`. Thread-safe.
 
-        May be called from any thread.
+        Returns None if that channel is not open, or if the client does not route requests by key.
         """
         table = self._table
         return self._open.get(table[partition_of(key, len(table))]) if table else None
@@ -229,7 +229,7 @@ class Channels:
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
-        """Return a channel to a lightly loaded coordinator, or None unless all are healthy."""
+        """Return a lightly loaded coordinator's channel; None if any coordinator is unhealthy."""
         for tier in () if self._unhealthy else (self._near, self._far):
             if channels := [channel for channel in tier if channel.connected]:
                 return self._by_load(channels, self._turn + 1)[0]
@@ -261,7 +261,7 @@ class Channels:
         return [best, *[one for one in ordered if one is not best]]
 
     def _spare_channels(self) -> list[Channel]:
-        """Return up to two channels to healthy coordinators for failover, those in use first."""
+        """Return up to two healthy channels to fail over to, preferring channels in regular use."""
         healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
         return list(islice(healthy, 2))  # the usual channels come first in `_names`
 

@@ -11,9 +11,9 @@ STALL_GRACE_S = 0.5
 
 
 class ExpiryTimer:
-    """A one-shot timer that calls `expire` at the deadline `ends_at()`, which may be extended.
+    """A one-shot timer that calls `expire` at a deadline. `ends_at()` gives the current deadline.
 
-    If the event loop was blocked, `expire` is delayed, so that unread replies are handled first.
+    After a stall of the event loop, `expire` is delayed so that received replies are handled first.
     """
 
     def __init__(

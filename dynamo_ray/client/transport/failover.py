@@ -59,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return the seconds of silence before a coordinator is pinged; also the ping's time-out."""
+    """Return the seconds to wait for a coordinator's reply before pinging it, and for the pong."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 

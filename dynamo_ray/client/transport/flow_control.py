@@ -116,7 +116,7 @@ class FlowControl:
         return False
 
     def on_latencies(self, quickest_s: float, slowest_s: float) -> None:
-        """Report the latency range of requests sent by the C extension to the congestion window."""
+        """Update the congestion window with the min and max latency of fast-path requests."""
         self._answered_at = now = self.loop.time()
         for took_s in (quickest_s, slowest_s):
             self._window.on_answer(0, now - took_s, now)
@@ -133,10 +133,10 @@ class FlowControl:
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MAX_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return the time from which the time-out of a multi-key call's next request is measured.
+        """Return the start time for the time-out of the next request in a multi-key call.
 
-        If the user set `timeout_s`, this is `begun`, the start of the call. With the default
-        time-out, it is the time of the cluster's last reply, if that is later.
+        A time-out set by the user counts from `begun`, the start of the call. The default time-out
+        restarts whenever the cluster replies.
         """
         return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 
@@ -156,7 +156,7 @@ class FlowControl:
         return type(timeout_s) is DefaultTimeout or timeout_s == self.usual_s
 
     def current_s(self, timeout_s: float) -> float:
-        """Return `timeout_s` if the user chose it, else the cluster's current default time-out."""
+        """Return the effective time-out: `timeout_s` if the user set it, else the cluster's."""
         return self.usual_s if self._is_default(timeout_s) else timeout_s
 
     def began(self, weight: int, since: float) -> float:

@@ -54,7 +54,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the C request sender to `key`'s coordinator; None if user threads can't use it."""
+        """Return the C extension's sender for `key` if a blocking call can use it now, or None."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -62,7 +62,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the C request sender that a blocking call last found unavailable, or None."""
+        """Return the sender for the key on which `lent_for` last failed, or None if unavailable."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

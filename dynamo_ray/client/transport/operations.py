@@ -113,7 +113,7 @@ class OperationKind(ABC):
         return last[2].add(row)
 
     def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
-        """Return the queue in which `client` batches its operations that have these `options`."""
+        """Return the batch queue for this `client` and these `options`, creating it if needed."""
         batch = self._batches.get((client, options))
         if batch is None:
             if len(self._batches) >= MAX_BATCHES:
@@ -230,9 +230,9 @@ class OperationKind(ABC):
         since: float | None = None,
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
-        """Send the batch `columns` (one list per field); return each operation's result or error.
+        """Send the operations of a multi-key call, and return a result or an error for each.
 
-        `since` is when the call began. `results_of`, if given, extracts the results from a reply.
+        `columns` has one list per field. The call began at `since`. `results_of` parses a reply.
         """
         since = self._traffic.loop.time() if since is None else since
         if refused := self._refused(columns):

@@ -62,7 +62,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Let a blocking client's threads use an idle socket directly, if one has asked to."""
+        """Hand an idle socket from the event loop to blocking callers, if any requested one."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
@@ -77,7 +77,7 @@ class SingleRequests:
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
-        """Return sockets that user threads use directly, and their requests, to the event loop."""
+        """Move all sockets lent to blocking callers, with pending requests, back to the loop."""
         for connection in tuple(self._channels):
             connection.reclaim()
 
