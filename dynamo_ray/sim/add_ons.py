@@ -50,7 +50,7 @@ class AddOns:
         self.all = self.on_exact_keys + self.on_ordinary_keys
 
     def configured(self) -> AbstractContextManager[None]:
-        """Return a context in which the add-ons use this simulated run's tuning constants."""
+        """Return a context manager that applies this run's CRDT compaction thresholds."""
         return shared_plan.planned_policy(self._cluster.plan)
 
     def counts(self) -> SharedCounts:

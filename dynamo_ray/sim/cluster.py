@@ -151,7 +151,7 @@ class SimCluster(Hosts):
         return self.operator.is_done and self.upgrade.is_done
 
     def has_votes(self) -> bool:
-        """Return whether all lost Paxos votes are restored, except where a majority lost them."""
+        """True if Paxos state recovery has finished in all partitions that can recover unaided."""
         # Partitions in which a majority of the owners lost their votes are ignored, because they
         # cannot recover without an operator.
         return self._recovering().keys() == self.lost_votes()

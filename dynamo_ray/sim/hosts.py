@@ -230,7 +230,7 @@ class NodeHost(Host):
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
-        """Imitate rejoining through Ray: give all members the membership view until all are up."""
+        """Share the membership view among members, as Ray actors would. Repeat until all are up."""
         # This imitates actors/rejoining.py.
         if self.server is not server:
             return
@@ -350,7 +350,7 @@ class NodeHost(Host):
 
     @property
     def has_lost_votes(self) -> bool:
-        """True if this node's Paxos votes on linearizable keys may be missing."""
+        """True if this node may have lost Paxos state, such as by disk damage or replacement."""
         had_slots = self.weight > 0 or (self.has_started and bool(self.replica.owned))
         return self.was_damaged or self.is_zombie or self.joined_early or (self.ended and had_slots)
 

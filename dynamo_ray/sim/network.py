@@ -1,4 +1,4 @@
-"""A simulated network that decodes every message and reports when it is sent and received."""
+"""A simulated network that decodes each sent or received message and reports it to an observer."""
 
 from __future__ import annotations
 

@@ -185,7 +185,7 @@ class Attempts(Generic[C]):
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _lacks_mark(self, request: ClientRequest | None) -> bool:
-        """True if `request` is the first attempt of a put that has also been sent as a retry."""
+        """True if `request` is the original of a put that was resent to another coordinator."""
         if not isinstance(request, ClientPut) or request.options.again:
             return False
         is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]

@@ -5,9 +5,9 @@
       │         └── same id ──────┤ the outcome is unknown
       └── end ───── new id ───────┘ `may_retry`: the write was not applied
 
-Owners apply each operation id at most once. So a write is applied at most once if it gets a new id
-only after a refusal (rule known-outcomes). Each request tells the owners which ids have ended, so
-that they can forget them.
+Owners apply each operation id at most once. To avoid applying a write twice, a retry gets a new id
+only if the write was refused (rule known-outcomes). Each request tells the owners which operations
+have finished, so that the owners can forget those ids.
 
 The Python client batches in client/transport/batching.py instead of a BatchQueue, because its exact
 and ordinary keys share one congestion window. Its requests cross the network, so after a temporary
@@ -40,7 +40,7 @@ def may_retry(code: int, is_write: bool) -> bool:
 
 
 def is_id_refused(failure: Failure) -> bool:
-    """Return whether the owners refused a write for the timestamp in its operation id."""
+    """Return whether a write failed because its operation id's timestamp was out of range."""
     return failure.code == Code.EXPIRED
 
 
@@ -73,8 +73,10 @@ class ExactClient:
 
     By default, the timestamps follow the cluster's time, as reported in replies. With
     `keeps_own_time` they follow the local clock, unless `begin` is given `is_corrected`. Servers
-    need that: timestamps also date TTLs and tombstones, and a client's wrong clock can skew the
-    cluster's time. With `reports_ended`, requests tell the keys' owners which ids to forget.
+    use their local clock because the age of TTLs and tombstones is computed from the timestamps,
+    and any client with a wrong clock can skew the cluster's time.
+
+    With `reports_ended`, requests tell the keys' owners to forget the ids of finished writes.
     Otherwise the owners keep each id until it is too old, which suits rarely rewritten keys.
     """
 
@@ -88,7 +90,7 @@ class ExactClient:
         self._wall_ms = 0
 
     def on_time(self, wall_ms: int) -> None:
-        """Take a new client id if the local clock went back and timestamps the operation ids."""
+        """With `keeps_own_time`, switch to a new client id if the local clock has jumped back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -123,14 +125,14 @@ class ExactClient:
             self._corrected.learn(reply.clock, wall_ms, self._generator_of(ids) is self._corrected)
 
     def end(self, ids: Sequence[bytes]) -> None:
-        """Mark the operation ids of one `begin` call as finished, so owners may refuse retries."""
+        """Record that the writes with these `ids`, all from one `begin`, will not be resent."""
         if (generator := self._generator_of(ids)) is not None:
             generator.end(ids)
 
     def start(
         self, writes: Sequence[ExactWrite], wall_ms: int, is_corrected: bool = False
     ) -> ClientExact:
-        """Build a request for writes that will not be retried. Pass the reply to `finish`."""
+        """Build a request for single-attempt writes. The caller must pass its reply to `finish`."""
         ids = self.begin(len(writes), wall_ms, is_corrected)
         return self.request((*zip(*writes, strict=True), ids))
 
@@ -152,11 +154,11 @@ class BatchPolicy(NamedTuple):
     """The rules for when a BatchQueue sends a request, and how large the reply may get.
 
     Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
-    in flight. Those older than `fresh_s` do not count, so that a hung owner delays no other keys.
+    in flight. A request stops counting after `fresh_s`, so that a hung node delays no other keys.
 
-    A caller that gets a reply often sends another operation at once. So if n operations were just
-    answered or are queued, and n >= `min_gathered`, the next request waits until n are queued: up
-    to the fraction `gather_share` of the last request's duration, and at most `max_gather_s`.
+    A caller that gets a reply often sends another operation at once. To batch these, the queue
+    waits for one new operation per answered one, if the batch would then reach `min_gathered`.
+    The wait is limited to `gather_share` times the last request's duration, and to `max_gather_s`.
     """
 
     max_reply_bytes: int
@@ -196,7 +198,7 @@ class BatchQueue(Generic[R]):
 
     @property
     def opens_at(self) -> float | None:
-        """The time from which another request may be sent, or None if it must await a reply."""
+        """The earliest time to send the next batch, or None if too many requests are in flight."""
         policy = self._policy
         if len(self._in_flight) < policy.max_fresh:
             return self._gather_until if len(self.rows) < self._expected_rows else 0.0

@@ -49,7 +49,7 @@ class IdGenerator:
 
     @property
     def settled_ms(self) -> int:
-        """The wall time in ms such that all operations begun before it have finished."""
+        """The timestamp in ms of the oldest unfinished operation, or else the latest timestamp."""
         return min(self._open, default=self._latest_ms)
 
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:

@@ -34,7 +34,7 @@ def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]
 
 
 def _beside(ring: Ring, coordinators: Sequence[MemberRecord]) -> dict[NodeId, list[str]]:
-    """Divide each machine's coordinators among its storage nodes. Return {node: their names}."""
+    """Return {storage node: coordinator names}, sharing out the coordinators of each machine."""
     names: dict[str, list[str]] = {}
     for record in coordinators:
         names.setdefault(record.machine, []).append(record.name)

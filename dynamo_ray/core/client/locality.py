@@ -35,8 +35,8 @@ LATE_BURST = 12
 class Choice(NamedTuple):
     """The names of the coordinators that a client should connect to.
 
-    Requests go to those in `near`, or else to those in `far`. A coordinator in `extra` gets only
-    the requests that are routed to it because of their keys.
+    `near` lists the preferred coordinators, and `far` the fallbacks. `extra` lists coordinators
+    that are used only when the client routes requests by key (key_routing.py).
     """
 
     near: list[str]
@@ -45,7 +45,7 @@ class Choice(NamedTuple):
 
 
 class Locality:
-    """Chooses a client's coordinators by zone and ping time. `seed` spreads clients over them."""
+    """Chooses a client's coordinators by zone and ping time. `seed` randomises their ranking."""
 
     def __init__(self, seed: bytes) -> None:
         self.zone = ""

@@ -27,7 +27,7 @@ class Terms(NamedTuple):
 
     @property
     def notice_s(self) -> float:
-        """Seconds before its lease ends at which a holder that cannot renew is told to stop."""
+        """A safety margin in seconds: an unrenewed lock counts as lost this long before expiry."""
         return 0.0 if self.is_fenced else min(MAX_NOTICE_S, self.ttl_s / 6)
 
 
@@ -71,7 +71,7 @@ class Loss(Enum):
 
 
 class LockMachine:
-    """The state machine that takes, renews and releases a lock once, as the unique id `value`."""
+    """The state machine for one use of a lock: acquire, renew, release. `value` is a holder id."""
 
     def __init__(self, value: bytes, terms: Terms) -> None:
         self.value, self.terms = value, terms
@@ -110,7 +110,7 @@ class LockMachine:
             self._timeout_s = min(self._timeout_s, timeout_s)
 
     def release(self, now: float) -> None:
-        """Start to release the lock, or stop waiting for it. Still pass in any pending result."""
+        """Start to release the lock or cancel acquiring it. A pending reply is still expected."""
         if self.phase not in (Phase.RELEASING, Phase.ENDED):
             self._loss = self.loss(now)
             self.phase, self._due_at, self._failures = Phase.RELEASING, now, 0
@@ -158,7 +158,7 @@ class LockMachine:
         self.phase, self.error, self.rival = Phase.HOLDING, None, None
 
     def on_seen(self, version: int, value: bytes | None, now: float) -> None:
-        """Handle the lock key's version and value, as seen by a get, a wait or a refused write."""
+        """Update who holds the lock, given the `version` and `value` of its key in a reply."""
         self._note_loss(now)
         self._must_read = bool(version) and value is None
         if self._must_read:

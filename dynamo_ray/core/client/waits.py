@@ -113,7 +113,7 @@ class Waits(Generic[W]):
         return ended
 
     def on_read_failed(self, key: bytes, error: Exception, may_retry: bool, now: float) -> list[W]:
-        """Handle a failed read of `key`. Return the waiters to fail: none if it may be retried."""
+        """Handle a failed read of `key`. Unless `may_retry`, remove and return its waiters."""
         one = self._end_read(key, error, now)
         ended = [] if may_retry else _pop_all(one, list(one.waiting))
         one.pause_s = max(one.pause_s, FIRST_PAUSE_S)
@@ -158,7 +158,7 @@ class Waits(Generic[W]):
         return self._subscription.next_poll()
 
     def on_polled(self, poll: ClientPoll, outcome: Notices | None, now: float) -> bool:
-        """Handle a long poll's reply (None if it failed). Return False to switch coordinators."""
+        """Handle a long poll's reply (None on failure). Return False if the subscription ended."""
         if not self._subscription.is_open(poll.number):
             return True
         if outcome is None or outcome.is_lost:
@@ -170,7 +170,7 @@ class Waits(Generic[W]):
         return True
 
     def on_unsubscribed(self, now: float) -> None:
-        """Schedule a read of every watched key after losing the subscription at a coordinator."""
+        """Handle a lost subscription: reread all watched keys, as changes may have been missed."""
         self._retry_at = now + self._backoff.next_s()
         self._on_notices(self._subscription.reset(), now)
 

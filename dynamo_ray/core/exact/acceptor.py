@@ -57,7 +57,7 @@ BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, fol
 
 
 class Estimate(NamedTuple):
-    """The start time of a value's TTL, estimated from wall clocks instead of being observed."""
+    """The time at which a value's TTL began, as estimated from the timestamp of its write."""
 
     since: bytes
     seen_ms: int
@@ -123,7 +123,7 @@ class Acceptor:
         return [self.registers.put(kept)] if kept else []
 
     def drop_spare(self, partition: int) -> list[Row]:
-        """Delete the Paxos state kept as a backup after a transfer. Return the rows to log."""
+        """Delete a non-owner's backup of a partition's Paxos state. Return the rows to log."""
         return self._drop(partition) if partition in self.spare else []
 
     def _drop(self, partition: int) -> list[Row]:
@@ -146,11 +146,11 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def begin_founding(self) -> None:
-        """Note that this node is new, so its partitions have no earlier votes to recover."""
+        """Record that this node is new, and may vote without first recovering any Paxos state."""
         self.founding = dict(self._slots)
 
     def record_founding(self) -> list[PersistVotes]:
-        """Start voting in a new node's partitions. Return the log records that store this fact."""
+        """Let a new node vote in its initial partitions. Return the metadata changes to log."""
         rows = [
             self.store(partition, self.effective_meta(partition))
             for partition, owned in self.founding.items()
@@ -161,8 +161,8 @@ class Acceptor:
     def effective_meta(self, partition: int) -> PartitionMeta:
         """Return the partition's Paxos metadata as it will be once pending changes are logged.
 
-        A new node, or the target of a transfer, holds all Paxos state of its replica before it can
-        log that it may vote. The result already includes that permission.
+        The pending change is the right to vote. A new node, or the target of a transfer, gains
+        that right by holding its replica's full Paxos state, but logs the right only later.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -272,7 +272,7 @@ class Acceptor:
     def on_fetch(
         self, to: ReplyTo, message: FetchExact, now_ms: int, max_bytes: int
     ) -> list[Reply]:
-        """Reply to a quorum read with up to about `max_bytes`, once the values are fsynced."""
+        """Answer a quorum read once its values are fsynced. Omit values past about `max_bytes`."""
         read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
             read_reply, age_ms = None, 0
@@ -297,7 +297,7 @@ class Acceptor:
         return self.registers.reply(to, reply, shown)
 
     def register(self, partition: int, key: bytes) -> Register:
-        """Return a key's Paxos ballots and accepted content; only a promise for an unknown key."""
+        """Return a key's Paxos state. A key that is not stored inherits its partition's promise."""
         encoded = self.registers.maps[partition].get(key)
         meta, least = self.meta(partition), self._promised[partition]
         if encoded is None:  # the GC watermark keeps the promises for removed keys in force
@@ -331,11 +331,11 @@ class Acceptor:
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """True if the start of the key's TTL is only estimated, so expiry needs other owners."""
+        """True if this node only estimated when the key's TTL began, so cannot expire it alone."""
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """Advance the estimated start of a key's TTL to `seen_ms`, which a majority reported."""
+        """If the start time of a key's TTL is an estimate, raise it to at least `seen_ms`."""
         first = self.ttl_started_at.get(place)
         if type(first) is Estimate:
             self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))

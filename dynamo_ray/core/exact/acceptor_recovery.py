@@ -69,9 +69,9 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Merge the Paxos state that former owners kept, unless it predates a tombstone removal.
+        """Merge other nodes' backups of Paxos state, except those older than a tombstone removal.
 
-        `own` tells how far this node's own removal of tombstones has got.
+        `own` is this node's high-water mark of removed tombstones.
         """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):
@@ -122,7 +122,7 @@ class VoteRecovery:
 
     @property
     def needed(self) -> int:
-        """The number of owners that vote recovery must read so as to overlap every majority."""
+        """The number of owners to copy Paxos state from: enough to intersect every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
@@ -195,7 +195,7 @@ class VoteRecovery:
         return self._ring.copies == 1 or partition in self._accepts_loss
 
     def _sources(self, partition: int) -> list[bytes]:
-        """Return the other nodes that may have registers of the partition."""
+        """Return the other nodes from which to recover the partition's Paxos state."""
         ring = self._ring
         nodes = ring.owners(partition) if ring.copies > 1 else [one.node for one in ring.members]
         return [node for node in nodes if node != self._me]

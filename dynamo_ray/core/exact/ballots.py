@@ -81,7 +81,7 @@ def decode_register(data: bytes) -> Register:
 
 
 def split_register(data: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return the fields of a register as a plain tuple, which is quicker to make."""
+    """Decode a key's Paxos state into the tuple (promised ballot, accepted ballot, content)."""
     middle = 2 + LENGTH.unpack_from(data)[0]
     end = middle + 2 + LENGTH.unpack_from(data, middle)[0]
     return data[2:middle], data[middle + 2 : end], data[end:]

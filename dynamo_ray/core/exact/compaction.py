@@ -39,7 +39,7 @@ class Step(Enum):
 
 
 class Compaction:
-    """One run of removing a partition's tombstones on the owners `nodes`, led by this node."""
+    """One attempt, led by this node, to remove a partition's tombstones from the given owners."""
 
     def __init__(
         self,

@@ -85,7 +85,7 @@ class Content(NamedTuple):
 
     @property
     def has_history(self) -> bool:
-        """True if the key has a value or recent writes; False if it is new or was collected."""
+        """True if the key has a value, or still stores the ids of recent writes."""
         return self.value is not None or bool(self.done)
 
     def is_expired(self, age_ms: int) -> bool:
@@ -167,7 +167,7 @@ def expired(content: Content) -> Content:
 
 
 def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
-    """Apply an operation to a key. Return (new state, or `content` itself if unchanged; result)."""
+    """Return a key's (new content, result) for an operation. Unchanged content is not copied."""
     if operation.kind == Kind.GET:
         return content, Result(Outcome.DONE, content.shown, content.value)
     if operation.kind == Kind.INSPECT:

@@ -136,7 +136,7 @@ class GarbageCollector:
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
-        """Start due compactions: remove tombstones despite a down owner, or update one now back."""
+        """Start due compactions, which remove tombstones during an outage or clean up after it."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
             self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)
@@ -169,12 +169,12 @@ class GarbageCollector:
         return self._compactor.begin(partition, self._unreachable)
 
     def _is_recovered(self, partition: int) -> bool:
-        """True if tombstones were removed while an owner was down, and all owners are back."""
+        """True if all owners are reachable again after one of them missed a tombstone removal."""
         has_all = self._unreachable.isdisjoint(self._ring.owners(partition))
         return has_all and partition in self._acceptor.cutoffs
 
     def _blocked(self) -> set[int]:
-        """Return the partitions in which tombstone removal is impossible now or last failed."""
+        """Return the partitions whose tombstone removal must wait, or failed on the last try."""
         ids = [*self._backoffs, *(id_ for id_ in self._queues if not self._may_try(id_))]
         return {partition for partition, kind in ids if kind is Garbage.TOMBSTONE}
 
@@ -186,7 +186,7 @@ class GarbageCollector:
         return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
 
     def _walk(self) -> list[KeyRef]:
-        """Return the next batch of stored keys that are not yet scheduled for collection."""
+        """Return the next batch of (partition, key) pairs in a scan of stored keys for garbage."""
         places: list[KeyRef] = []
         while len(places) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
             if not self._walking[1]:
@@ -228,10 +228,10 @@ class GarbageCollector:
                 self._queues.setdefault((partition, kind), {})[key] = None
 
     def _examine(self, partition: int, key: bytes) -> tuple[Garbage | None, int, int]:
-        """Return (the kind of garbage that a key will become or None, due_in_ms, extra_wait_ms).
+        """Predict when a key can be garbage-collected. Return (kind, due_in_ms, extra_wait_ms).
 
-        `due_in_ms` is the time until the key is garbage, and may be negative. This node then waits
-        `extra_wait_ms` longer, so that another owner can remove the key first.
+        `kind` is the kind of garbage, or None to keep the key. `due_in_ms` is negative if overdue.
+        This node waits `extra_wait_ms` longer, so that another owner can remove the key first.
         """
         acceptor = self._acceptor
         register = acceptor.registers.maps[partition].get(key) if key != META_KEY else None
@@ -265,7 +265,7 @@ class GarbageCollector:
         return self._ranks[partition]
 
     def _dequeue(self, kind: Garbage, most: int) -> list[KeyRef]:
-        """Dequeue up to `most` keys to collect, from partitions where removal can succeed now."""
+        """Dequeue up to `most` keys to garbage-collect, skipping partitions that must wait."""
         places: list[KeyRef] = []
         for id_ in [id_ for id_ in self._queues if id_[1] is kind]:
             if len(places) >= most:

@@ -77,10 +77,10 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return this metadata, updated to let the node vote after an ownership change.
+        """Return metadata that lets this node vote under its replica's new ownership counter.
 
-        `slot` is the node's replica, `generation` its new ownership counter, and `index` its place
-        among the partition's N replicas. Nothing changes if the node lacks earlier Paxos votes.
+        `generation` is that counter. `slot` identifies the replica, which is the `index`-th of its
+        partition. The metadata is returned unchanged if the node lacks the replica's Paxos state.
         """
         # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
@@ -91,7 +91,7 @@ class PartitionMeta(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return this metadata, updated to forbid voting if this node's replica has moved away.
+        """Return metadata that forbids this node to vote if another node now owns its replica.
 
         `me` is this node's id. `slots` maps each replica to its owner and ownership counter.
         """

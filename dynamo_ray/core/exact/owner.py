@@ -112,7 +112,7 @@ class ExactOwner:
         now_ms: int,
         no_room: Refused | None = None,
     ) -> list[Effect]:
-        """Handle a request about exact keys, and return the effects. `to` is the reply address.
+        """Handle a request about exact keys from the address `to`. Return the I/O to perform.
 
         If the node is out of memory or disk space, the caller passes `no_room`: the error with
         which to refuse writes that would enlarge a value.

@@ -190,7 +190,7 @@ class Proposer:
         return out + self.on_wake(now_ms)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
-        """Treat reconnected owners as reachable at once, instead of from the next tick."""
+        """Mark all nodes outside the set `unreachable` as reachable, before the next timer tick."""
         self._unreachable &= unreachable
 
     def on_wake(self, now_ms: int) -> list[Effect]:
@@ -207,8 +207,8 @@ class Proposer:
     def take_prepared(self, place: KeyRef, accepted: bytes, ids: bytes) -> bytes:
         """Remove and return a ballot with which a key's next write can skip the prepare phase.
 
-        Returns NO_BALLOT unless a majority has promised one, and the key's `accepted` ballot and
-        the partition's acceptor `ids` have not changed since then.
+        Returns NO_BALLOT unless a majority promised a ballot in advance, and neither the key's
+        `accepted` ballot nor the partition's acceptor `ids` have changed since that promise.
         """
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry

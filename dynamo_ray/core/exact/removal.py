@@ -102,7 +102,7 @@ class Remover:
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
         """Return and clear the results of garbage removals since the last call.
 
-        Each (partition, kind of garbage) maps to True if all of its finished removals failed.
+        The result is {(partition, kind of garbage): whether every finished removal failed}.
         """
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes
@@ -115,7 +115,7 @@ class Remover:
     def repair(
         self, partition: int, ids: bytes, cutoff: bytes, nodes: list[bytes], keys: list[bytes]
     ) -> list[Effect]:
-        """Start Paxos rounds to make `nodes` agree on `keys`, before tombstones are compacted."""
+        """Start Paxos rounds that give all `nodes` the same content for each of `keys`."""
         self._cutoffs[partition] = cutoff
         items: list[Item] = []
         for key in keys:
@@ -134,7 +134,7 @@ class Remover:
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
     ) -> list[Effect]:
-        """Start to garbage-collect each (partition, key) in `places` that is still of `kind`."""
+        """Start to remove one `kind` of garbage from the (partition, key) pairs in `places`."""
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
         by_partition: dict[int, list[KeyRef]] = {}
@@ -204,7 +204,7 @@ class Remover:
         return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
 
     def is_old(self, content: bytes) -> bool:
-        """Return whether `content` is a tombstone so old that no write to it can be retried."""
+        """True if `content` is a tombstone whose last write is too old for a client to retry."""
         is_tombstone = bool(content) and not has_value(content)
         return is_tombstone and last_write_ms(content) < self.old_before_ms
 
@@ -227,14 +227,14 @@ class Remover:
         return out
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
-        """Repeat the prepare phase for each half of the keys, as their values overflow a reply."""
+        """Split a batch whose values do not fit into one reply, and run Paxos prepare per half."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]
         return [effect for half in halves for effect in self._prepare(batch, half)]
 
     def _decide(self, batch: PaxosBatch) -> list[Effect]:
-        """Start the batch's next Paxos phase, unless a pending reply may let more keys succeed."""
+        """Finish the batch's Paxos phase once all keys have enough votes or no reply is pending."""
         assert not batch.is_decided
         is_repair = batch.kind is Garbage.DISPUTED
         needed = len(batch.nodes) if is_repair else batch.kind.owners_needed(self._ring.copies)

@@ -76,8 +76,8 @@ class PendingOperation:
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Finish the operation, and add its `result` to the reply for the client.
 
-        `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id dropped
-        from the key's deduplication list; the reply tells the client to use later ids.
+        `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that
+        the key no longer stores. The reply tells the client to generate ids later than that one.
         """
         if self.is_finished:
             return []

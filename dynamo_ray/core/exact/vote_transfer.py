@@ -39,7 +39,7 @@ class VoteTransfer:
         return not self._is_first and len(self._left) <= MAX_LAG_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> TransferRegisters:
-        """Return the next page of exact keys' registers to send to the target of a transfer.
+        """Return the next page of Paxos state for the node that takes over this replica.
 
         `token` is the transfer's id. `is_closed` is True once the source has stopped voting; until
         then, no page is flagged as the last one.

@@ -31,7 +31,7 @@ class OwnerWatches:
 
     @property
     def has_changes(self) -> bool:
-        """True if a watched key's Paxos state has changed since the last `on_changed` call."""
+        """True if a watched key has a change that `on_changed` has not yet processed."""
         return bool(self._registers.touched)
 
     def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[Reply | Wake]:

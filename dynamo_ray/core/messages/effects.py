@@ -62,7 +62,7 @@ class Persist:
 
 @value
 class Renew:
-    """Effect: start a new incarnation of this node, because an append to its log failed."""
+    """Effect: give this node a new incarnation, because it failed to append to its log."""
 
 
 @value

@@ -138,7 +138,7 @@ def to_fields(message: Any) -> tuple[Any, ...]:
 
 
 def too_old_for(kinds: Sequence[int]) -> Refused:
-    """Return the error for linearizable operations that a member's release does not support."""
+    """Return the "please upgrade" error for operation `kinds` that an old member cannot run."""
     return NEEDS_UPGRADE if level_of(kinds) else TOO_OLD
 
 

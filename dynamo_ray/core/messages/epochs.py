@@ -50,7 +50,7 @@ def check_epoch(
     message: NodeRequest,
     epoch: bytes | None,
 ) -> Refused | None:
-    """Return a refusal if a request assumes other owners or is a blocked write, or else None.
+    """Return a refusal if a request has the wrong epoch or writes to a closed partition, or None.
 
     `epoch` identifies the owners that the sender assumes. `owned` holds this node's partitions, and
     `closed` those that accept no writes during a transfer.

@@ -1,10 +1,10 @@
 """The operations on exact (linearizable) keys, and the messages that carry them to an owner.
 
-An operation has a kind, a value and a condition. The condition is the version number that the key
-must have: 0 means that the key must be absent, and None accepts any version.
+An operation has a kind (GET, PUT, ...), a value and a condition. The condition is the key's
+required version number: 0 means that the key must be absent, and None accepts any version.
 
-The Redis server in a coordinator also uses the negative conditions and some kinds of its own. A
-node below the feature level REDIS refuses those conditions, and treats SET as a PUT.
+Redis commands use extra kinds, such as SET, and extra conditions, such as IF_PRESENT (encoded as
+negative numbers). Nodes that predate Redis support refuse these conditions, and run SET as PUT.
 
 Nodes of old releases would run any unknown kind as a PUT. To prevent that, a request with a newer
 kind has an extra field, `Operate.level`, which makes those nodes reject the request.
@@ -174,7 +174,7 @@ class Operate:
 
 @value
 class FetchExact:
-    """A coordinator's request to one owner in a quorum read of exact keys (read_replies.py)."""
+    """A coordinator's request for one owner's copies of exact keys, as part of a quorum read."""
 
     KIND: ClassVar[int] = 76
     keys: Sequence[bytes]
@@ -183,7 +183,7 @@ class FetchExact:
 
 @value
 class FetchedExact:
-    """An owner's reply in a quorum read of exact keys, sent once their registers are fsynced."""
+    """An owner's reply to a linearizable read. It is sent only once the values are fsynced."""
 
     KIND: ClassVar[int] = 77
     read_replies: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large

@@ -95,7 +95,7 @@ class Subscription(Generic[P]):
         return ended
 
     def reset(self) -> list[Watch]:
-        """End and return all watches, as the polled server may have lost some or their updates."""
+        """Cancel and return all key watches, because notifications for them may have been lost."""
         ended = [*(watch for watch in self._sent if watch not in self._ends), *self._adds]
         self._open, self._sent, self._adds, self._ends = set(), {}, Queue(), Queue()
         return ended

@@ -161,7 +161,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """One refusal for several requests served by the C fast path. `calls` holds their ids."""
+    """An error reply to each of the requests with ids `calls`, after their log append failed."""
 
     calls: Sequence[int]
     refused: Refused
@@ -192,7 +192,7 @@ class ClientGet:
 
 
 def is_too_new(code: int, request: object) -> bool:
-    """True if the error `code` may mean that `request` uses an option too new for the member."""
+    """True if the error `code` may mean that the receiver is too old for a request's options."""
     if code != Code.BAD_REQUEST:
         return False
     if isinstance(request, ClientPut | ClientGet):

@@ -63,9 +63,10 @@ class KeyVote(NamedTuple):
 
 @value
 class RecoverRegisters:
-    """A recovering acceptor's request for a page of another's registers, after the key `after`.
+    """A request for a page of a peer's Paxos state, from an acceptor that has lost its own.
 
-    An owner that has lost votes itself refuses, unless an operator has accepted data loss.
+    The page starts after the key `after`. A peer that has also lost state refuses the request,
+    unless an operator has accepted data loss.
     """
 
     KIND: ClassVar[int] = 66
@@ -89,7 +90,7 @@ class RecoveredRegisters:
 
 @value
 class TransferRegisters:
-    """A page of registers that a transfer's source node sends to its target."""
+    """A page of exact keys' Paxos state, sent to the node that takes over a partition replica."""
 
     KIND: ClassVar[int] = 68
     partition: int
@@ -150,7 +151,7 @@ class Ballots:
 
 @value
 class SetCutoff:
-    """A request that an owner treat the exact keys that it lacks as deleted at ballot `cutoff`."""
+    """A request that an owner treat a partition's missing keys as deleted at ballot `cutoff`."""
 
     KIND: ClassVar[int] = 92
     partition: int

@@ -42,8 +42,8 @@ class Ranged:
     """A node's page of keys in ascending order, each with its metadata but without values.
 
     `last` is True if the node has no further matching keys. `doubted` lists the partitions in which
-    the node may have lost data. `cutoffs` has a (partition, ballot) for each partition in which an
-    exact key that is missing from the page counts as deleted under that ballot.
+    the node may have lost data. `cutoffs` holds (partition, ballot) pairs. If the page omits an
+    exact key of such a partition, the key counts as deleted at that Paxos ballot.
     """
 
     KIND: ClassVar[int] = 73

@@ -41,13 +41,13 @@ def has_value(read_reply: bytes | None) -> bool:
 def most_common(
     read_replies: Sequence[bytes | None], ages_ms: Sequence[int]
 ) -> tuple[bytes, list[int]]:
-    """Return the most frequent reply to a quorum read, and the `ages_ms` of those who sent it."""
+    """Return the owners' most frequent read reply, and the value's age at each agreeing owner."""
     best = max(filter(None, read_replies), key=read_replies.count, default=b"")
     return best, [age_ms for one, age_ms in zip(read_replies, ages_ms, strict=True) if one == best]
 
 
 def agreed_value(read_reply: bytes, age_ms: int) -> AgreedValue | None:
-    """Decode the value that most owners hold. Return None if it expired, which needs Paxos."""
+    """Decode a majority's read reply. Return None for an expired value, which Paxos must handle."""
     is_present, version, ttl_ms, length = HEAD.unpack_from(read_reply)
     if 0 < ttl_ms <= age_ms:
         return None

@@ -269,8 +269,8 @@ class History:
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
         """Return vector clocks that cover the writes of `key` that are stored or safely removed.
 
-        These are the clocks of the nodes' `states`, plus the key's clock before each garbage
-        collection whose surviving versions are covered too.
+        The result has the clocks of the nodes' `states`. It also has the key's clock from before
+        each garbage collection, unless a version that the collection kept has since been lost.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
@@ -336,7 +336,7 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that a put replaced exactly the versions that its causal context calls for.
+        """Check that a put overwrote the right versions, given its causal context.
 
         `minted` records the new version, and `seen` is the key's earlier state (rule put-modes).
         """

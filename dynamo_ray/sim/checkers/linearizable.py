@@ -257,7 +257,7 @@ def _is_blind(operation: Operation) -> bool:
 
 
 def _latest(operation: Operation) -> float:
-    """Return an upper bound on the key's version number just before `operation` took effect."""
+    """Return the highest version number that the key can have had just before `operation`."""
     if isinstance(operation.end, NoResult):
         return inf
     if not operation.version:
@@ -372,7 +372,7 @@ class _Search:
         return _SearchNode(first, ahead, place.used, state, is_unseen)
 
     def _spontaneous(self, place: _SearchNode, until: float) -> Iterator[_SearchNode]:
-        """Yield the search states that can follow `place` through a change that no client saw.
+        """Yield the successors of search state `place` that result from an unobserved change.
 
         Such a change is an expiry, or a write of unknown outcome taking effect, by time `until`.
         """
@@ -415,7 +415,7 @@ def _group_identical(operations: Sequence[Operation]) -> list[tuple[int, list[in
 
 
 def _useful(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the writes with unknown outcomes that may have affected another operation's reply."""
+    """Return the unanswered writes whose effect another operation may have observed."""
     # A put is left out if no operation can have seen its value.
     answered = [one for one in operations if _is_definite(one)]
     unknown = [one for one in operations if isinstance(one.end, NoResult) and _is_write(one)]

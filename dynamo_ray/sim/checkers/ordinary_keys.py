@@ -313,7 +313,7 @@ def expired_hidden(oracle: Oracle) -> Iterable[str]:
 
 
 def nothing_revived(oracle: Oracle) -> Iterable[str]:
-    """Check that deleted values stay gone after their tombstone is removed (rule joint-removal)."""
+    """Check that no deleted value reappears once its tombstone is removed (rule joint-removal)."""
     for where, key, state, at in _observed_at(oracle.history):
         of = oracle.of(key)
         for reaped in of.reaped:
@@ -361,7 +361,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _could_hide_at(oracle: Oracle, dot: Dot, overwrite: MintEvent) -> int:
-    """Return when (in µs) a node first knew that the write `overwrite` replaced version `dot`."""
+    """Return the earliest time (µs) at which a node could drop version `dot` as overwritten."""
     # A context names dots, not puts. If it names only another dot of the put, a node must learn
     # whose dot that was: from that dot's version, or from a mark.
     of = oracle.of(overwrite.key)
@@ -451,7 +451,7 @@ def is_excused_miss(history: History, write: Write, read: Read) -> bool:
 
 
 def is_zombie_read(history: History, read: Read) -> bool:
-    """Return whether `read` had R = 1 and may have been served by a node that had been replaced."""
+    """True if `read` had R = 1 and may have reached a replaced node that was still running."""
     # With R > 1 another owner must reply too, and owners that know of the replacement refuse
     # requests that are based on the old ring.
     answers = history.zombie_reads.get(read.key, ())

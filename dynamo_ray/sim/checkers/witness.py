@@ -66,7 +66,7 @@ class Witness:
 
     @property
     def kept(self) -> dict[bytes, bytes]:
-        """The {key: state} map of the data that this node must not lose at its durability level."""
+        """The {key: state} data that this node's durability setting guarantees to preserve."""
         durability = self._host.cluster.durability
         if not durability.survives_process:
             return {key: state for of in self._host.replica.maps for key, state in of.items()}
@@ -139,7 +139,7 @@ class Witness:
         """Record the writes that the node lost in a restart, and check that the loss was allowed.
 
         `before` maps keys to their states before the restart. A loss is allowed only if an injected
-        fault explains it (`may_forget`) and the node knows that the partition may be incomplete.
+        fault explains it (`may_forget`) and the node has marked the partition as incomplete.
         """
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
@@ -187,7 +187,7 @@ class Witness:
                 self._host.violation("recovery", text)
 
     def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
-        """Record the version that this node created for entry `row` of the put request `mint`."""
+        """Record the version that this node created for the `row`-th key of a put request."""
         host, put = self._host, (mint.keys[row], mint.put_ids[row], mint.contexts[row])
         host.history.on_minted(host.name, host.now_us, *put, before, after)
 
@@ -225,7 +225,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Record a partition's in-memory data, as a snapshot may save writes that the log lacks."""
+        """Record the states that a partition's snapshot may save, including unlogged writes."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -290,7 +290,7 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the state of `key` that this node took for hinted handoff before owning the key.
+        """Return the hinted-handoff copy of `key` that this node stored before becoming an owner.
 
         Returns None if the node does not own the key, or has already handed that state off.
         """
@@ -377,7 +377,7 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 
 
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
-    """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
+    """Return the node `peer`'s copy of `key`, or None if it has handed the partition over."""
     return None if partition in peer.replica.transferred_to else _held(peer, partition, key)
 
 

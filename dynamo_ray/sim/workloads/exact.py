@@ -262,7 +262,7 @@ class ExactWorkload:
             )
 
     def history_of(self, key: bytes) -> ExactHistory:
-        """Return the history for recording the last checks of `key`; a new one for a lost key."""
+        """Return the operation history to use for `key`: an empty one if its data was lost."""
         # If data loss was accepted for the key, its earlier history no longer applies.
         is_lost = partition_of(key, self.plan.partitions) in self.history.lost
         return ExactHistory() if is_lost else self.history
