@@ -168,7 +168,7 @@ class CompiledNode:
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return the ring version per partition; None where a handover to a node blocks writes."""
+        """Return each partition's ring version, or None if it is write-locked for a transfer."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):

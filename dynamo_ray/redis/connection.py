@@ -83,7 +83,7 @@ class RedisConnection(asyncio.Protocol):
         self._release()
 
     def leave(self, finishes_input: bool) -> None:
-        """Close after answering the running commands, or if `finishes_input` all received ones."""
+        """Close once running commands are answered. With `finishes_input`, run queued ones too."""
         self._is_leaving, self._drops_input = True, not finishes_input
         self.advance()
 

@@ -1,4 +1,4 @@
-"""Checks a client's commands, and begins them or adds them to its transaction."""
+"""Validates a Redis client's commands, and starts them or, after MULTI, queues them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Dispatcher(Session):
         return is_quick and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
-        """Begin a Redis command. Return its reply, its per-key work, or a coroutine for either."""
+        """Start a Redis command. Return a reply, a Plan to run, or a coroutine that returns one."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
             is_ready = self.is_authenticated and self.has_database

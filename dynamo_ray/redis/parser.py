@@ -57,7 +57,7 @@ class Parser:
         return not self._left
 
     def unread(self, commands: bytes) -> None:
-        """Push encoded commands back in front of the buffered input, which must be unparsed."""
+        """Prepend encoded commands to the input buffer. No part of it may have been parsed yet."""
         self._data = commands + self._data
 
     def feed(self, chunk: bytes) -> None:
@@ -90,7 +90,7 @@ class Parser:
         del self._more[:count]
 
     def _parse(self, is_authenticated: bool) -> list[bytes] | None:
-        """Continue the current command. Return it, [] if it is empty, or None if incomplete."""
+        """Resume parsing. Return the command's words ([] if empty), or None if input is missing."""
         data, at, left, words = self._data, self._at, self._left, self._words
         size = self.command_bytes
         if not left:

@@ -1,6 +1,6 @@
 """Runs the commands of one Redis connection, and produces their replies in order.
 
-Consecutive commands on keys run as one batch (a *window*). Any other command waits for that batch.
+Consecutive commands that use keys run as one batch, called a window. Other commands wait for it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Output(Protocol):
         """Queue a reply, and return its size in bytes."""
 
     def advance(self) -> None:
-        """Send the queued replies, and begin further commands."""
+        """Send the queued replies to the Redis client, and start the client's next commands."""
 
     def on_bug(self, error: Exception) -> None:
         """Handle an unexpected exception that has left a command without a reply."""
@@ -66,7 +66,7 @@ class Pipeline:
         return bool(self.problem or self._next or self.parser.held_bytes)
 
     def next_command(self) -> Words | None:
-        """Return the next command; [] to be called again; None if input is lacking or malformed."""
+        """Return the next command, [] for "call again", or None on incomplete or invalid input."""
         words, self._next = self._next, None
         if words is None and self.problem is None:
             try:
@@ -101,7 +101,7 @@ class Pipeline:
         return reply
 
     def repeat(self, gets: bytes) -> None:
-        """Put GET commands that failed on the fast path back in front of the input."""
+        """Requeue GET commands that failed on the fast path, so the slow path runs them next."""
         self.parser.unread(gets)
         self._spent_s = TIMEOUT_SHARE * self._session.server.store.timeout_s
 

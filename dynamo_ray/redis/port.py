@@ -1,8 +1,8 @@
 """Opens and closes a coordinator's Redis port.
 
-Only one process per machine can hold the port. The machine's other coordinators keep trying, so one
-of them takes over when the holder ends. They do not share it with SO_REUSEPORT, because a client's
-connections should see the same scripts and cursors, and another cluster could then join unnoticed.
+One coordinator per machine listens on the port. The others keep trying to bind it, and one takes
+over when the listener exits. SO_REUSEPORT is not used: it would spread a client's connections over
+coordinators with different scripts and SCAN cursors, and let another cluster bind the port too.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def read(cluster_id: bytes, default: int | None = None) -> int | None:
-    """Return a cluster's Redis port: None if it was switched off, `default` if it was never set."""
+    """Read a cluster's Redis port from Ray. Return None if it is off, or `default` if never set."""
     value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     if not value:
         return default

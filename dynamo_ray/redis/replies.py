@@ -15,7 +15,7 @@ PIECE_BYTES = 64 * 1024
 
 
 class Status(bytes):
-    """A simple string, such as OK."""
+    """A Redis reply of the RESP type "simple string", such as OK."""
 
     __slots__ = ()
 

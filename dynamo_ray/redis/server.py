@@ -1,4 +1,4 @@
-"""The Redis server of one coordinator: what its connections share, and their common limits."""
+"""A coordinator's Redis server, which holds the state and limits that all connections share."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class RedisServer:
         self._buffered_bytes -= self._buffered.pop(connection, 0)
 
     def on_memory(self, connection: OpenConnection, size: int) -> None:
-        """Record what a connection buffers, and close connections if the total is too much."""
+        """Record a connection's buffered bytes. Close connections while the total is too high."""
         self._buffered_bytes += size - self._buffered.pop(connection, 0)
         if size:
             self._buffered[connection] = size

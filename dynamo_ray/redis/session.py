@@ -80,7 +80,7 @@ class Session:
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
 
     def wall_s(self) -> float:
-        """Return the Unix time for TIME. In a script, ScriptCommands supplies it instead."""
+        """Return the Unix time in seconds, for the Redis command TIME."""
         return runtime.wall_s()
 
     def mute(self, mode: bytes) -> None:

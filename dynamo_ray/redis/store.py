@@ -67,7 +67,7 @@ class Store:
     def run(
         self, steps: Sequence[Step], budget: Budget, timeout_s: float, on_replies: OnReplies
     ) -> None:
-        """Start single-key commands, ordered only per key. Pass all replies to `on_replies`."""
+        """Start single-key commands, in order per key. Call `on_replies` once all have finished."""
         if len(steps) == 1:
             self.add_job(Job(steps, budget, on_replies, runtime.monotonic() + timeout_s))
         elif steps:
@@ -76,7 +76,7 @@ class Store:
             self._loop.call_soon(on_replies, [])
 
     async def results(self, steps: Sequence[Step]) -> list[Reply]:
-        """Run single-key commands and return their replies. Raises the first error among them."""
+        """Run single-key commands and return their replies. If any fail, raise the first error."""
         budget = Budget(self.budgets)
         future: asyncio.Future[list[Reply]] = self._loop.create_future()
 
@@ -117,7 +117,7 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """True if the cluster failed a command and half the time-out has passed since `began`."""
+        """True if `replies` has a ClusterError and `began` is more than half a time-out ago."""
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 
@@ -201,7 +201,7 @@ def _key_if_own(cell: Cell, words: Words) -> bytes | None:
 
 
 class _Batch:
-    """Runs the commands of a multi-key request, grouped by key, KEYS_AT_ONCE keys at a time."""
+    """Runs a batch of single-key Redis commands, on at most KEYS_AT_ONCE keys at a time."""
 
     def __init__(
         self,

@@ -188,7 +188,7 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Decode gossiped membership `rows` into a view, minus entries in `known`. None if invalid."""
+    """Decode the gossiped `rows` that the `known` views lack. Return a view, or None if invalid."""
     try:
         for view in known:
             rows = unknown_rows(view, rows)

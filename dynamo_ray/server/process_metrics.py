@@ -41,7 +41,7 @@ class ProcessMetrics:
 
 
 def _thread_s() -> tuple[float, float]:
-    """Return (seconds that this thread has run, seconds that it has waited for a CPU)."""
+    """Return this thread's CPU time and its time spent waiting for a CPU, both in seconds."""
     try:
         ran_ns, waited_ns, _ = map(int, _read("/proc/thread-self/schedstat").split())
     except (OSError, ValueError):  # not every kernel provides this

@@ -76,7 +76,7 @@ class StateLoader:
     def replay(
         self, replay: Callable[..., ReplayResult], *args: bytes | int | None
     ) -> ReplayResult:
-        """Call the C function `replay` to apply log frames to the node's in-memory data.
+        """Apply log frames to the node's in-memory data, using the C function passed as `replay`.
 
         `args` are passed on to that function, and select the frames. Returns how many frames and
         records were replayed, and where the replay stopped.
@@ -122,9 +122,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Report to `on_replaced` each logged pre-snapshot state that its key no longer has.
+        """Finish `scan_covered`: pass each key's last scanned state to `on_replaced` if outdated.
 
-        The node needs such states to recognise retried puts. Call once, after replaying the log.
+        The node needs overwritten states to recognise retried puts. Call once, after log replay.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

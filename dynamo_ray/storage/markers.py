@@ -63,10 +63,10 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 
 
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
-    """Record on disk that the log of an exited node is fully synced, for its next startup to see.
+    """Write the marker file ENDED, which tells a node's next startup that its log is fully synced.
 
-    `synced` says where the log ended when it was fsynced. Nothing is recorded if the node exited
-    before replacing `earlier`, its previous run's hex id. The caller must lock the directory.
+    `synced` is the result of `sync_log`. Nothing is written if the saved incarnation id is still
+    `earlier`, the hex id of the node's previous run. The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.
@@ -75,7 +75,7 @@ def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
 
 
 def has_ended(disk: Disk) -> bool:
-    """Return whether the node's whole log is known to have been synced after its last exit."""
+    """Return whether the marker file ENDED shows that the log was fsynced after the node exited."""
     with suppress(StorageError):
         stored = read_checksummed(disk, ENDED)
         return bool(stored) and stored == _log_end(disk)

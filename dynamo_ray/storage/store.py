@@ -219,7 +219,7 @@ class Store:
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The incarnation id of the node's previous run, or b"" once this run has saved its own."""
+        """The node's incarnation id from before this startup, or b"" once a new id is saved."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:
@@ -250,7 +250,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Return the state that C code needs to append to the log, or None if it may not now."""
+        """Let the C fast path append to the log. Return the log's state, or None if not allowed."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 

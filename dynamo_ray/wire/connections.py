@@ -166,7 +166,7 @@ class Connection(LendableConnection):
         return refusal
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return what the C fast path needs to encode requests: (last call id, peer's time in ms).
+        """Return (last call id, remote clock in ms), which the C fast path needs for new requests.
 
         Returns None if the connection is closed, or has too many pending calls or unsent bytes.
         """
@@ -177,7 +177,7 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id, peer's monotonic time in ms), for encoding an immediate request.
+        """Return (last call id, remote clock in ms) if a new request can be written at once.
 
         Returns None if the connection is closed, or if the request would have to be queued.
         """

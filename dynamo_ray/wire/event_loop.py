@@ -53,14 +53,14 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Try to let application threads send requests over `connections` while the loop waits.
+        """Let application threads use `connections` directly while the event loop waits for I/O.
 
-        Returns whether they may. Only the hook that was passed to `call_on_wait` may call this.
+        Returns False if that is not possible now. Call this only from the `call_on_wait` hook.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
     def open_inline(self, connection: Connection, transport: asyncio.Transport) -> InlineConnection:
-        """Register a connection's socket with the selector, and return its C handle."""
+        """Let the C fast path serve a connection's socket. Return the connection's C wrapper."""
         inline = self._wrap(
             self.inline_server, connection, None, getattr(transport, "cipher", None)
         )
@@ -121,9 +121,9 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Call the hook `on_wait`. If it lets application threads use the sockets, wait for I/O.
+        """Wait for I/O while the hook `on_wait` lends the loop's sockets to application threads.
 
-        Returns the timeout for the next poll: 0 after such a wait, and otherwise `timeout`.
+        Returns the timeout for the next poll: 0 after waiting, or `timeout` if nothing was lent.
         """
         try:
             take_back = on_wait()

@@ -63,7 +63,7 @@ class LendableConnection(QueuedConnection):
         )
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """Resume after the C fast path used the socket, and send the bytes it left `unsent`."""
+        """Take the socket back from the C fast path, and send the leftover bytes `unsent`."""
         self._calls.last = self._calls.sent = last_call
         if chunks:
             self.chunks += chunks
@@ -74,7 +74,7 @@ class LendableConnection(QueuedConnection):
                 self._pause_reading()
 
     def suspend(self, give_back: GiveBack) -> None:
-        """Stop reading while application threads use the socket. `give_back()` takes it back."""
+        """Pause reads while application threads use the socket. `reclaim` will call `give_back`."""
         self._give_back = give_back
         self._transport.pause_reading()
 

@@ -95,7 +95,7 @@ class QueuedConnection(asyncio.Protocol):
             self._pause_reading()
 
     def send_now(self, frames: bytes, last: int) -> None:
-        """Send calls that the caller has already encoded. `last` is the highest call id in them.
+        """Send already encoded requests, at once if possible. `last` is their highest call id.
 
         No callbacks are registered for the replies. Use `await_call` to add them.
         """

@@ -70,17 +70,17 @@ def check_encryption(cluster_id: bytes, encrypt: str) -> None:
 def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> None:
     """Raise BadRequestError if `start` was given a Redis port that this machine cannot use.
 
-    A port from an earlier start is not checked, so that it cannot keep the cluster from starting.
+    A port saved by an earlier start is not checked: the cluster must start even if it is taken.
     """
     if (port := arguments.redis(None)) and (error := bind_error(host, port)):
         raise BadRequestError(_unusable(host, port, error, ray_address))
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return the saved cluster settings `stored`, with the Redis port to use at this start.
+    """Return the saved cluster settings `stored`, without the Redis port if it was switched off.
 
-    Unless `arguments` sets a port, a switch-off in Ray's key-value store overrides `stored`,
-    because CLUSTER.json may not have been writable at the time.
+    Ray's key-value store is asked whether the port is off, because saving that change in
+    CLUSTER.json may have failed. If `arguments` sets a port, `stored` is returned unchanged.
     """
     port = stored.redis_port
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
@@ -90,7 +90,7 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 
 def publish(stored: StoredCluster) -> None:
-    """Set the port in Ray for a starting cluster. Call this before any coordinator starts."""
+    """Write the Redis port to Ray's key-value store. Call this before any coordinator starts."""
     if stored.redis_port != port_setting.read(stored.config.cluster_id):
         port_setting.write(stored.config.cluster_id, stored.redis_port)
 
@@ -164,7 +164,7 @@ def _unusable(host: str, port: int, error: OSError, ray_address: str) -> str:
 
 
 def _save(cluster: str, cluster_id: bytes, port: int | None, described: Described) -> Iterator[str]:
-    """Save the port in CLUSTER.json, on whichever machine that is. Yield a problem on failure."""
+    """Save the Redis port in the local or remote CLUSTER.json. Yield a warning if that fails."""
     folders = directory.folders_of(cluster, described)
     if why := directory.save_anywhere(folders, directory.keep_redis_port, cluster_id, port):
         yield (
@@ -174,7 +174,7 @@ def _save(cluster: str, cluster_id: bytes, port: int | None, described: Describe
 
 
 def _applied(cluster: str, port: int | None) -> RedisStatus:
-    """Wait until all coordinators have tried `port`, and return the Redis status then."""
+    """Wait for the coordinators to apply the Redis `port` setting, and return the Redis status."""
     deadline = time.monotonic() + APPLY_S
     while True:
         described = actors.fleet.describe(

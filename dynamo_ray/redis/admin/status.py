@@ -101,7 +101,7 @@ def _differences(coordinators: Sequence[Coordinator]) -> Iterator[str]:
 
 
 def _closed_hosts(coordinators: Sequence[Coordinator]) -> Iterator[str]:
-    """Yield a problem for each host on which coordinators have a Redis port, but none listens."""
+    """Yield an error message for each host whose Redis port is configured but not open."""
     by_host: dict[str, list[Coordinator]] = {}
     for one in coordinators:
         by_host.setdefault(host_of(one), []).append(one)

@@ -1,8 +1,8 @@
-"""The cursors of SCAN. Clients need them to be integers, so each is the id of a remembered key.
+"""Maps the integer cursors of SCAN to the keys after which the scans resume.
 
-A cursor is unknown if it is old, or comes from another coordinator. The scan then begins again,
-which SCAN allows, since it may return a key more than once. Each such restart makes the scan's
-pages larger, so it ends even if every call goes to a different coordinator.
+If a cursor was evicted or comes from another coordinator, the scan restarts from the first key.
+That is allowed, because SCAN may return a key more than once. Each restart increases the page size,
+so that the scan finishes even if every call goes to a different coordinator.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ _CONDITIONS = frozenset({b"NX", b"XX", b"GT", b"LT"})
 
 
 def future_expiry(cell: Cell, words: Words, unit: bytes, amount: bytes) -> int:
-    """Return the Unix time in ms for the expiry option of SET or GETEX, which must be positive."""
+    """Convert SET's or GETEX's expiry to Unix time in ms. Raises CommandError if `amount` <= 0."""
     if integer(amount) <= 0:
         raise _invalid(words)
     return _expiry_ms(cell, words, unit, amount)

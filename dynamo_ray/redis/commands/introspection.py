@@ -30,7 +30,7 @@ def _wanted(words: Words) -> set[bytes]:
 
 
 def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
-    """Return an async function that refreshes the key count, if this INFO command needs it."""
+    """Return an async function that recounts the keys for INFO, or None if no recount is needed."""
     wanted, count = _wanted(words), session.server.key_count
     # Some clients send a plain INFO whenever they connect, which must not list all keys.
     is_asked = wanted & {b"keyspace", b"all", b"everything"} or (
@@ -149,7 +149,7 @@ def time(session: Session, words: Words) -> list[bytes]:
 
 
 def wait(session: Session, words: Words) -> int:
-    """Answer WAIT at once, with the number of further replicas that every write has reached."""
+    """Answer WAIT at once with the majority size minus one, as all writes reach a majority."""
     if integer(words[1]) < 0 or integer(words[2]) < 0:
         raise CommandError("ERR timeout is negative")
     return session.server.settings.n // 2

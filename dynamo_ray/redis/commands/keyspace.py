@@ -22,7 +22,7 @@ TOO_MANY_KEYS = (
 
 
 class Matches:
-    """Collects the keys that match a pattern, up to the size of one reply."""
+    """Collects the keys that match a glob pattern. Raises CommandError if there are too many."""
 
     def __init__(self, pattern: Pattern, budget: Budget) -> None:
         self.keys: list[bytes] = []

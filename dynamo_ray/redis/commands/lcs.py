@@ -59,7 +59,7 @@ def _reply(first: bytes, second: bytes, flags: set[bytes], min_length: int) -> R
 
 
 def _common_runs(first: bytes, second: bytes) -> list[tuple[int, int, int]]:
-    """Return the common runs as (start in `first`, start in `second`, length), last first."""
+    """Return the LCS's contiguous pieces, last first: (index in `first`, in `second`, length)."""
     rows = _table(first, second)
 
     def length(i: int, j: int) -> int:
@@ -80,9 +80,9 @@ def _common_runs(first: bytes, second: bytes) -> list[tuple[int, int, int]]:
 
 
 def _table(first: bytes, second: bytes) -> list[int]:
-    """Return the dynamic-programming table with one integer per row (the bit-parallel algorithm).
+    """Return the longest-common-subsequence (LCS) table, with each row packed into an integer.
 
-    The LCS of `first[:i]` and `second[:j]` is as long as row i has zeros in its lowest j bits.
+    The LCS length of `first[:i]` and `second[:j]` is the number of zeros in row i's lowest j bits.
     """
     places = [0] * 256
     for at, byte in enumerate(second):

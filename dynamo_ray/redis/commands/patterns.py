@@ -13,7 +13,7 @@ _CLASS_ITEM = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.S)
 
 
 class Pattern:
-    """A compiled pattern. All matching keys begin with `prefix`."""
+    """A compiled glob pattern of KEYS or SCAN. All matching keys begin with `prefix`."""
 
     def __init__(self, text: bytes) -> None:
         if len(text) > MAX_PATTERN_BYTES:

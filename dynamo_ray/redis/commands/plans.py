@@ -26,7 +26,7 @@ def constant(reply: Reply) -> Plan:
 
 
 def for_keys(steps: Sequence[Step], combine: Join) -> Plan:
-    """Plan a command that runs one step per key, and answers `combine(replies)` or any error."""
+    """Return a multi-key command's plan: run `steps`, then `combine` their replies if none fail."""
     if steps[0].writes and any(is_own(step.key) for step in steps):
         raise Refusal(PROTECTED)  # before any key is written
 

@@ -40,7 +40,7 @@ def _parsed(source: bytes) -> Script:
 
 
 class ScriptCache:
-    """The scripts by their SHA-1. A client loads an evicted one again after NOSCRIPT."""
+    """A bounded cache of Lua scripts by SHA-1. On a miss (NOSCRIPT), clients resend the script."""
 
     def __init__(self) -> None:
         self._scripts: OrderedDict[bytes, Script] = OrderedDict()

@@ -169,7 +169,7 @@ def setrange(cell: Cell, words: Words) -> int:
 def each_key(
     function: StepFunction, writes: bool, combine: Join, session: Session, words: Words
 ) -> Plan:
-    """Plan MGET, EXISTS, TOUCH, DEL or UNLINK: run `function` per key, `combine` the replies."""
+    """Return a plan that runs `function` on each key of MGET, EXISTS, TOUCH, DEL or UNLINK."""
     _check_count(len(words) - 1)
     return for_keys([Step(key, function, (), writes) for key in words[1:]], combine)
 

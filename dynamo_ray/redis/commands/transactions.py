@@ -1,8 +1,7 @@
-"""MULTI, EXEC and WATCH.
+"""The Redis transaction commands: MULTI, EXEC and WATCH.
 
-A transaction's commands on one key are one job, and so are atomic. Its commands on different keys
-are independent of each other. After WATCH a transaction may use only the watched key, so the check
-of the key and all changes are a single conditional write.
+A transaction is atomic per key, but not across keys. After WATCH, it may use only the watched key.
+A single conditional write then both checks that the key is unchanged and applies the transaction.
 """
 
 from __future__ import annotations
@@ -106,7 +105,7 @@ def _join_guarded(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -
 
 
 def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
-    """Assemble EXEC's reply from the per-key replies, running keyless commands on the way."""
+    """Build EXEC's reply from the per-key `replies`, and run queued commands that use no key."""
     joined: list[Reply] = []
     budget.release()  # the steps' replies count again as part of the joined ones
     try:

@@ -1,4 +1,4 @@
-"""The operations that Redis commands queue, and how they are combined into requests."""
+"""Queues the reads and writes of Redis commands, and batches them into coordinator requests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The limits on the CPU time and the memory of a Redis command, script or transaction.
+"""Limits the CPU time and memory of a Redis command, script or transaction.
 
-Whatever makes replies charges them here: steps, scripts, listings, and the joining of a
-transaction's replies. A single step is not interrupted, so its work must be linear in its input.
+All code that builds replies must count their size toward these limits. A command's work on one key
+cannot be interrupted, so that work must take time linear in the size of its input.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Budget:
 
     @property
     def excess(self) -> OverBudget | None:
-        """The error for the limit that has been passed, if any."""
+        """An OverBudget error if the CPU or memory limit has been exceeded, otherwise None."""
         return None if self._excess is None else OverBudget(*self._excess)
 
     def check(self) -> None:
@@ -192,7 +192,7 @@ class Budget:
         self.script_s -= script_s
 
     def grant(self, keys: int) -> None:
-        """Allow a multi-key command more CPU time for its next `keys` keys."""
+        """Give a multi-key command extra CPU time, in proportion to the key count `keys`."""
         self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S - self._round_trips_s)
         self._round_trips_s = 0.0
 

@@ -28,7 +28,7 @@ class CommandError(Exception):
 
 
 class Refusal(CommandError):
-    """An error for a request that only real Redis supports. It aborts a script or transaction."""
+    """An error for a request that this server does not allow. It aborts a script or transaction."""
 
 
 class Write(NamedTuple):
@@ -66,7 +66,7 @@ def size_problem(limits: Limits, key: bytes, value_bytes: int) -> str:
 
 
 class Cell:
-    """The state of one key during a run of commands. A command that fails leaves it unchanged."""
+    """A working copy of one key, which Redis commands change. A failed command changes nothing."""
 
     __slots__ = (
         "_condition",
@@ -89,7 +89,7 @@ class Cell:
         version: int | None = None,
         left_ms: int = 0,
     ) -> None:
-        """Hold a key's state as a get returned it. `version` is None if the key was not read."""
+        """Create a working copy of a key. `version` is None if the key has not been read."""
         self.key, self._limits, self.now_ms = key, limits, now_ms
         self._knowledge = UNREAD if version is None else READ
         self._value, self._condition = value, version
@@ -111,7 +111,7 @@ class Cell:
         return cell
 
     def fields(self) -> tuple[Any, ...]:
-        """Return the plain values from which `from_fields` makes a copy, in another process."""
+        """Return this key's state as plain values for a Lua worker; `from_fields` restores it."""
         return self.key, self.now_ms, self._knowledge, self._condition, self.save()
 
     @classmethod
@@ -136,7 +136,7 @@ class Cell:
 
     @property
     def size(self) -> int:
-        """The length of the key's value, or 0 if the value is absent or has not been read."""
+        """The value's length in bytes, or 0 if the key does not exist or has not been read."""
         return len(self._value or b"")
 
     @property
@@ -157,7 +157,7 @@ class Cell:
 
     @property
     def revision(self) -> int | None:
-        """A number that differs after every change of the key, or None if a change is pending."""
+        """The key's version number, which WATCH compares, or None if it has unwritten changes."""
         if self.is_changed:
             return None
         if self.value is None and self._knowledge != INSPECTED:
@@ -172,10 +172,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Ask the replicas to run the command as the atomic operation `shortcut`, to save a read.
+        """If the key is unread and unchanged, raise NeedsRead with the atomic write `shortcut`.
 
-        Raises NeedsRead to do so, unless the key is already read or changed. The client then gets
-        the sum for an ADD, and otherwise 1 or 0 for whether the operation's condition was met.
+        The replicas can then run `shortcut` instead of the command, which saves a read. The Redis
+        reply is the new number for an ADD, and otherwise 1 if the write's condition held or else 0.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:
@@ -222,7 +222,7 @@ class Cell:
         self._value, self._expiry_ms, self.is_changed, self._has_new_expiry = saved
 
     def write(self) -> Write:
-        """Return a write of the key's new state, conditional on the version read, if any."""
+        """Return the Write that stores the key's new state: a compare-and-set if it was read."""
         if self._value is None:
             return Write(Kind.DELETE, None, self._condition)
         expiry_ms = self._expiry_ms if self._has_new_expiry else KEEP

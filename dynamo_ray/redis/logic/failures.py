@@ -29,7 +29,7 @@ CONTENDED = (
 
 
 def error_text(failure: Failure, is_write: bool) -> str:
-    """Return the error reply for an operation that has finally failed."""
+    """Return the Redis error text for a failed read or write that will not be retried."""
     if may_retry(failure.code, is_write):
         return OVERLOADED
     if failure.code in OUTCOME_UNKNOWN:

@@ -27,7 +27,7 @@ class InternalError(CommandError):
 
 
 class Step(NamedTuple):
-    """The part of a command that concerns one key. `function(cell, words)` returns its reply."""
+    """A Redis command's work on a single key. `function` does that work and returns the reply."""
 
     key: bytes
     function: StepFunction
@@ -103,7 +103,7 @@ class Job:
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def end(self) -> None:
-        """Stop counting the key's new value toward the memory limit, once written or dropped."""
+        """Release the memory budget that this job reserved for the key's new value."""
         if self._value_bytes:
             self._budget.add_bytes(-self._value_bytes)
 

@@ -22,17 +22,17 @@ _ALL_OWN = SETS_PREFIX, COLUMNS_PREFIX, *RESERVED
 
 
 def is_own(key: bytes) -> bool:
-    """Return whether the name alone shows that the key belongs to dynamo_ray."""
+    """Return whether the key's name alone proves that it holds dynamo_ray's internal data."""
     kind = kind_of(key)
     return key.startswith(_ALL_OWN) or (kind is not None and kind not in AMBIGUOUS)
 
 
 def may_be_own(key: bytes) -> bool:
-    """Return whether the key may be internal to dynamo_ray, which only its value can confirm."""
+    """Return whether the key's name is ambiguous: it fits both user and dynamo_ray's own data."""
     return b"/" in key and kind_of(key) in AMBIGUOUS
 
 
 def is_own_with(key: bytes, value: bytes | None) -> bool:
-    """Return whether both name and value have the format of dynamo_ray's internal data."""
+    """Return whether a key holds dynamo_ray's internal data, judging by its name and its value."""
     kind = kind_of(key)
     return kind is not None and value is not None and is_value_of(kind, value)

@@ -46,14 +46,14 @@ IMMEDIATE_RETRIES = 2  # after a conflict
 
 
 class Ask(NamedTuple):
-    """Tells the Store to send `message` to the coordinator, then call `Scheduler.on_reply`."""
+    """A request for the Store to send to the coordinator. `Scheduler.on_reply` gets the reply."""
 
     request: Batch[Row]
     message: ClientExact
 
 
 class KeyQueue:
-    """The Redis commands waiting to write one key, and a count of its operations in progress."""
+    """The Redis commands waiting to write one key, and the number of operations in flight on it."""
 
     __slots__ = ("jobs", "open_rows")
 
@@ -63,7 +63,7 @@ class KeyQueue:
 
 
 class Scheduler:
-    """Batches Redis commands into reads and writes, and lists answered commands in `finished`."""
+    """Turns Redis commands into batched reads and writes. Completed jobs are put in `finished`."""
 
     def __init__(self, client_id: bytes, limits: Limits) -> None:
         self.finished: list[Job] = []
@@ -98,7 +98,7 @@ class Scheduler:
             queue.jobs.append(job)
 
     def advance(self, now: float, wall_ms: int) -> list[Ask]:
-        """Return the requests now due for the coordinator. Call after events and at `wakes_at`."""
+        """Return requests to send to the coordinator. Call after each event and at `wakes_at`."""
         self._set_time(now, wall_ms)
         while self._with_invalid_key:
             # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
@@ -288,7 +288,7 @@ class Scheduler:
         self._finish(row)
 
     def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
-        """Retry the commands of a failed read or write. That operation must have had no effect."""
+        """Retry the Redis commands in `row`, whose read or write failed without taking effect."""
         if not self._drop_late(row, error_if_late):
             return
         for job in row.jobs:

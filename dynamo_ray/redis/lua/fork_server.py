@@ -1,8 +1,8 @@
-"""The fork server for a coordinator's scripts, and the workers that it forks (workers.py).
+"""The program that forks the worker processes for a coordinator's Lua scripts (see workers.py).
 
-Its standard input is a socket to the coordinator. For each socket that arrives there, it forks a
-worker, confirms that, and reports the worker's exit code. A timer of the kernel ends a worker when
-a script has used up its CPU time.
+The coordinator passes one socket per worker over this program's standard input. The program forks a
+worker to serve that socket, and reports the worker's pid and later its exit code. A kernel timer
+kills a worker whose script exceeds the CPU time limit.
 """
 
 from __future__ import annotations

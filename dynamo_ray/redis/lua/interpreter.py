@@ -46,7 +46,7 @@ def _deny_attributes(target: Any, name: Any, is_setting: bool) -> None:
 
 
 class Interpreter:
-    """The Lua state in which all scripts run, without shared variables."""
+    """A Lua runtime that is reused for all scripts. Scripts cannot see each other's variables."""
 
     def __init__(self) -> None:
         self._lua = lua51.LuaRuntime(
@@ -75,7 +75,7 @@ class Interpreter:
         self._stop: tuple[Exit, Any] | None = None  # why a command has stopped the running script
 
     def compile(self, source: bytes) -> Any:
-        """Return a script as a Lua function. Raises CommandError."""
+        """Compile `source` to a cached Lua function. Raises CommandError on a syntax error."""
         script = self._compiled.get(source)
         if script is None:
             # The space keeps Lua from loading bytecode, which could escape from the sandbox.

@@ -1,7 +1,7 @@
-"""The messages between a coordinator and its processes for scripts, which take turns to send.
+"""The request-reply protocol between a coordinator and the processes that run its Lua scripts.
 
-A message is a msgpack array. A Redis reply in it is None, an integer, bytes, a list of replies, or
-a map with the one field `ok` or `err`.
+Each message is a msgpack array. A Redis reply is encoded as None, an integer, bytes, a list of
+replies, or a map with the single field `ok` or `err`.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class Inputs(NamedTuple):
 class Exit(IntEnum):
     """The outcome of a Lua script, as its worker process reports it.
 
-    A worker receives (CPU time left, source, Inputs or None to only compile). It answers with (this
-    outcome, reply or error text, the key's new state if it has changed, CPU time used).
+    A request to a worker is (CPU time left, source, Inputs); without Inputs it only compiles. The
+    response is (Exit, reply or error text, the key's new state if changed, CPU time used).
     """
 
     DONE = auto()  # with the script's reply
@@ -61,7 +61,7 @@ LOADED_CODE = installed_code()
 
 
 class Channel:
-    """Exchanges msgpack messages on a socket. Each time-out calls `on_silence`, which may raise."""
+    """A socket for msgpack messages. On a time-out it retries, unless `on_silence()` raises."""
 
     def __init__(
         self, connected: socket.socket, on_silence: Callable[[], None] = lambda: None

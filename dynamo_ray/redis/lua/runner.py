@@ -1,8 +1,8 @@
-"""Runs a script in another process, on a copy of its key, and adopts the key's new state.
+"""Runs a Lua script in a worker process on a copy of one key, then copies the changes back.
 
-A single call such as `string.find` can run for hours or overflow the C stack, and nothing can
-interrupt it. So Lua has a process of its own (workers.py), which the kernel ends at its limits.
-The script's commands run there too, because a round trip costs as much as ten of them.
+A single Lua call such as `string.find` cannot be interrupted, and can run for hours or overflow the
+C stack. A separate process (workers.py) can be killed when it exceeds a limit. The script's Redis
+commands also run in that process, because a round trip would cost as much as ten commands.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ def check_syntax(source: bytes, budget: Budget) -> None:
 def run(
     script: Script, keys: Words, arguments: Words, cell: Cell | None, limits: Limits, budget: Budget
 ) -> Reply:
-    """Run a Lua script on its key's state, and return its reply. Raises NeedsRead or OverBudget.
+    """Run a Lua script on the key in `cell`, and return the reply. Raises NeedsRead, OverBudget.
 
-    As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
-    uses something unsupported, is stopped without effect, and cannot catch that.
+    As in Redis, an error in the script does not undo earlier writes. But exceeding a limit or using
+    an unsupported feature aborts the script, even inside `pcall`, and discards its writes.
     """
     key = cell and cell.fields(), limits.key_bytes, limits.value_bytes
     inputs = Inputs(keys, arguments, script.may_write, *key, runtime.wall_s())

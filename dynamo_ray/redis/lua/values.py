@@ -1,6 +1,6 @@
-"""Converts between Lua values, Redis replies and JSON, by the rules that Redis has for scripts.
+"""Converts between Lua values, Redis replies and JSON, following Redis's rules for scripts.
 
-A script's own reply has the form that messages.py describes.
+A script's return value is converted to the reply format described in messages.py.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class LuaValues:
             raise ConversionError(f"invalid JSON: {error}") from None
 
     def _plain(self, value: Any, depth: int) -> Any:
-        """Return parsed JSON with bytes for its strings, and `cjson.null` for None."""
+        """Prepare a parsed JSON value for Lua: convert str to bytes, and None to `cjson.null`."""
         kind = type(value)
         if kind is str:
             return value.encode("utf-8", "surrogateescape")
@@ -137,7 +137,7 @@ def _check_json_size(text: bytes) -> None:
 
 
 def json_string(text: bytes) -> bytes:
-    """Return a string in JSON, as json_encode.lua would, but faster if it is long."""
+    """Encode `text` as a JSON string literal. Faster than json_encode.lua for long strings."""
     if len(text) + 5 * (len(text) - len(text.translate(None, _CONTROLS))) > MAX_MEMORY_BYTES:
         raise MemoryError
     encoded = json.dumps(text.decode("latin-1"), ensure_ascii=False).encode("latin-1")

@@ -2,8 +2,8 @@
 
     coordinator ─starts─► fork server ─forks─► worker
 
-The fork server (fork_server.py) loads the code once. So a worker that the kernel has ended is
-replaced within milliseconds, and by the same release, even if another has been installed since.
+The fork server (fork_server.py) imports the code once, so replacing a killed worker takes only
+milliseconds. New workers also run the coordinator's release, even after an upgrade on disk.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PACKAGES = str(Path(__file__).parents[3])
 
 
 class WorkerEndedError(Exception):
-    """Raised if a worker ends before it answers. A negative `code` is the number of a signal."""
+    """Raised if a Lua worker exits without replying. `code` is its exit code (-N for signal N)."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"it ended with signal {-code}" if code < 0 else f"it exited with {code}")
@@ -60,7 +60,10 @@ class ForkServer:
                 raise
 
     def ask(self, *request: Any) -> list[Any]:
-        """Return the Lua worker's reply. After any error but WorkerEndedError, call `close`."""
+        """Send a request to the Lua worker, and return the reply.
+
+        After any exception other than WorkerEndedError, the caller must call `close`.
+        """
         self._silences = 0
         worker = self._worker or self._new_worker()
         try:

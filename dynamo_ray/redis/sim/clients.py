@@ -28,7 +28,7 @@ FINAL_TRIES = 5
 
 
 class RedisWorker(Worker):
-    """A client process with one connection. After losing it, it connects to any of `hosts`."""
+    """A simulated Redis client, which reconnects to one of `hosts` if its connection fails."""
 
     def __init__(self, cluster: SimCluster, name: str, hosts: list[str]) -> None:
         super().__init__(cluster, name)

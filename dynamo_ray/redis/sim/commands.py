@@ -1,8 +1,8 @@
 """Sends random Redis commands, and records them as operations for the linearizability checker.
 
-A command is first recorded with an unknown outcome, as what it would do. Its reply then narrows the
-record: a GETSET that returned `a` becomes a put that required `a`, and a DEL that returned 0 is a
-read of an absent key. Any error except UNKNOWN claims that the command had no effect.
+Each command is first recorded with an unknown outcome, and the record is updated from the reply.
+For example, a GETSET that returned `a` becomes a compare-and-set from `a`, and a DEL that returned
+0 becomes a read of an absent key. Any error except UNKNOWN is recorded as having had no effect.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class NotSentError(OSError):
 
 
 class Channel(Protocol):
-    """A connection to a Redis server, which reconnects only after it has raised an OSError."""
+    """A test client's Redis connection. It never reconnects silently: a failure raises OSError."""
 
     @property
     def now_us(self) -> int: ...
@@ -45,7 +45,7 @@ class Channel(Protocol):
 
 @dataclass
 class RedisCommands:
-    """A test client that sends random Redis commands. The shared `_numbers` make values unique."""
+    """A test client that sends random Redis commands, with values unique across all clients."""
 
     _name: str
     _channel: Channel

@@ -183,7 +183,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Try to let application threads run requests in C while `loop` waits. True on success."""
+        """Let application threads use the C fast path while `loop` is idle, or return False."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -226,7 +226,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Start the requests queued in the C fast path in Python, while C has none in flight."""
+        """Move queued requests from the C fast path to Python, until C has a request in flight."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -401,7 +401,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads (0 for a put), given its estimated cost `weight`."""
+    """Return how many keys a request reads, derived from its cost `weight`; 0 for a put."""
     return 0 if kind == ClientPut.KIND else weight // KEY_COST
 
 
@@ -451,9 +451,9 @@ class ClientFrames:
         began_ms: int,
         is_answered: bool,
     ) -> FastPathRequest:
-        """Build the object with which Python tracks a client request that the C code started.
+        """Return a FastPathRequest, so Python can take over a client request that began in C.
 
-        Unless the client already has its reply, the request is also counted as in flight.
+        Unless `is_answered`, the request is also added to the coordinator's requests in flight.
         """
         server, connection = self._server, self._connection
         to = server.to(connection, call)

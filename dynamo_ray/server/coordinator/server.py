@@ -108,7 +108,7 @@ class CoordinatorServer(SlowPath):
         return None if self._fast_path is None else self._fast_path.interceptor_for(connection)
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
-        """Return a callback that sends the reply to request number `call` on `connection`."""
+        """Return a callback that answers a client's request, given its connection and call id."""
         return partial(_answer, connection, call)
 
     def submit(

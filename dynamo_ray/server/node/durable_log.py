@@ -27,7 +27,7 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class DurableLog:
-    """Appends to and fsyncs the write-ahead log of `store`. `found` is the result of its recovery.
+    """A node's write-ahead log and its snapshot schedule. `found` is what `store` recovered.
 
     Snapshots are normally `snapshot_s` seconds apart. A long log shortens that interval, down to
     `min_gap_s`. If recovery found damaged files, the first snapshot is due at once.

@@ -114,9 +114,9 @@ class NodeFastPath:
             self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
-        """Resume in Python after the C fast path has served a batch of requests.
+        """Update the node's Python state after the C fast path has served a batch of requests.
 
-        `deferred` is the connection, if any, whose requests still need logging or replies.
+        If `deferred` is a connection, also log the writes of its requests and send their replies.
         """
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)

@@ -36,8 +36,7 @@ DAEMONIZE = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 class LogSyncWatchdog:
     """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `lock` is the name of the lock file in `data_dir`. `earlier` is the hex id of the node's
-    previous run, whose log may be torn and is therefore never recorded as complete.
+    `lock` names the lock file in `data_dir`. `earlier` is the node's previous incarnation id (hex).
     """
 
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:
@@ -71,7 +70,7 @@ class LogSyncWatchdog:
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Nothing is recorded if the node exited before replacing its previous incarnation id, `earlier`.
+    Records nothing if the saved incarnation id is still `earlier`, that of the node's previous run.
     Returns False if another process, such as the restarted node, holds the lock file `lock`.
     """
     disk = RealDisk(data_dir, create=False)

@@ -126,7 +126,7 @@ class RegisterStore:
         self._writer.write_soon()
 
     def on_tick(self) -> None:
-        """Take a snapshot if one is overdue, so an idle node frees deleted keys' disk space."""
+        """Take an overdue snapshot, to free the disk space of deleted keys even on an idle node."""
         if self.log is not None and self.log.is_snapshot_overdue:
             self._maybe_snapshot()
 

@@ -265,7 +265,7 @@ class NodeServer(Member):
         self.perform(self.node.on_published(is_durable))
 
     def begin(self, incarnation: bytes) -> None:
-        """Adopt `incarnation`, this node run's new id, and gossip it. It must already be saved."""
+        """Switch the node to a new incarnation id and gossip it. The id must already be on disk."""
         self.incarnation = incarnation
         self.node.on_incarnation(incarnation)
         self._registers.on_logged = self.housekeeping.on_logged  # not while the node is starting

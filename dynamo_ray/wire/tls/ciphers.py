@@ -29,7 +29,7 @@ class Cipher(Protocol):
 
 
 class PythonCipher:
-    """Encrypts and decrypts TLS records via `ssl`, which releases the GIL and handles signals."""
+    """The fallback Cipher. It uses Python's `ssl`, and so releases the GIL and handles signals."""
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
