@@ -732,7 +732,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
 
 @compiled
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_failed_allocation_closes_the_connection_to_a_node_unless_the_request_was_sent(
+def test_connection_is_closed_if_a_memory_error_keeps_a_request_from_being_sent(
     clock: Clock,
 ) -> None:
     """If an unsent call left the connection open, the next call would reuse its id."""

@@ -184,7 +184,9 @@ def test_fast_path_writes_to_a_fallback_replica_if_an_owner_is_down(
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
-def test_put_with_one_owner_left_needs_a_sloppy_quorum(clock: Clock, strict: bool) -> None:
+def test_put_with_only_one_reachable_owner_succeeds_only_with_a_sloppy_quorum(
+    clock: Clock, strict: bool
+) -> None:
     def scenario(cluster: Cluster) -> None:
         cluster.suspect(frozenset(OWNERS[:2]))
         assert bool(ask(cluster, put(b"milk", strict=strict)).failures) == strict

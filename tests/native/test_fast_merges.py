@@ -142,7 +142,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
     assert min(taken.values()) > 100, taken
 
 
-def test_outdated_context_and_siblings_keep_a_batch_on_the_fast_path() -> None:
+def test_batch_put_stays_on_the_fast_path_despite_outdated_contexts_and_siblings() -> None:
     keys, partitions = of_one_route(20)
     nodes, other = both(), (Served(), Served(with_fast_path=True))
     contexts = None
@@ -265,7 +265,7 @@ def test_fast_path_takes_only_canonical_states_and_contexts() -> None:
     assert min(outcomes.values()) > 2000, outcomes
 
 
-def test_puts_to_a_key_stay_on_the_fast_path_when_replicas_take_turns_creating_versions() -> None:
+def test_key_written_at_several_nodes_in_turn_stays_on_the_fast_path() -> None:
     nodes = [Served(node, with_fast_path=True) for node in NODES]
     for turn, minter in enumerate(nodes * 2):
         minter.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"%d" % turn)))

@@ -218,7 +218,7 @@ def test_replies_from_c_reveal_no_write_before_it_is_durable(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("limit", ["segment", "put ids", "memory check"])
-def test_c_serving_loop_yields_to_python_when_writes_reach_a_storage_limit_of_the_node(
+def test_c_server_loop_returns_control_to_python_when_the_node_reaches_a_storage_limit(
     tmp_path, monkeypatch, limit
 ):
     """Ten connections each send a mint, and the node reads all of them after one wait."""

@@ -53,7 +53,7 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
 
 
 @compiled
-def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
+def test_c_and_python_mark_the_same_merkle_buckets_for_rehashing() -> None:
     rng = random.Random(9)
     for _ in range(200):
         marks: list[DirtyKeys] = []

@@ -271,7 +271,7 @@ class Source:
         self.answers.append(answer)
 
 
-def test_replacement_node_still_rebuilds_a_partition_whose_transfer_commits_late(
+def test_delayed_transfer_commit_does_not_cancel_the_rebuild_of_a_replacement_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that replaces a transfer's source must still rebuild after its late commit.

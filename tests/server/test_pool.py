@@ -170,7 +170,7 @@ def test_clients_avoid_a_coordinator_that_refuses_every_request(tmp_path: Path) 
     run(scenario())
 
 
-def test_new_coordinator_overrides_the_removal_record_of_an_earlier_one_of_its_name(
+def test_coordinator_ignores_the_removal_of_a_predecessor_with_the_same_name(
     tmp_path: Path,
 ) -> None:
     """A coordinator overrides the removal of an earlier run, but obeys that of its current run."""

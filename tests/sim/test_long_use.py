@@ -73,7 +73,7 @@ def _drifts(initial: float, values: list[float]) -> bool:
 @pytest.mark.parametrize(
     "values", [[1e-3, 1e-7], [2.5e-323, 2.5e-323], [0.0, 0.0], [inf, inf], [nan, nan]]
 )
-def test_check_for_drifting_variables_detects_a_float_that_decays_to_zero_or_overflows(values):
+def test_numeric_drift_check_detects_a_float_that_decays_to_zero_or_overflows(values):
     assert _drifts(1.0, values)
 
 
@@ -84,17 +84,17 @@ def test_leak_check_detects_steady_growth_despite_one_day_without_growth():
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_no_memory_leaks_and_no_estimate_drifts_in_a_simulated_week():
+def test_simulated_week_shows_no_memory_leak_or_numeric_drift():
     assert problems_of(live_through(WEEK)) == []
 
 
 @pytest.mark.extended
-def test_no_memory_leaks_and_no_estimate_drifts_in_six_shortened_simulated_days():
+def test_shortened_simulated_week_shows_no_memory_leak_or_numeric_drift():
     assert problems_of(live_through(SHORT_WEEK)) == []
 
 
 @pytest.mark.extended
-def test_long_simulation_detects_injected_memory_leaks_and_a_variable_decaying_to_zero(monkeypatch):
+def test_long_simulation_detects_injected_memory_leaks_and_numeric_drift(monkeypatch):
     on_tick = CoordinatorServer.on_tick
 
     def decay(server):

@@ -54,20 +54,22 @@ def test_checker_allows_a_duplicate_of_an_overwritten_put_that_no_node_can_recog
     assert Split().allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_visible_duplicate_put_once_a_node_has_seen_both_copies() -> None:
+def test_checker_reports_a_duplicate_put_that_stays_visible_after_a_node_saw_both_versions() -> (
+    None
+):
     split = Split()
     split.log("a", BOTH_VISIBLE)
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_visible_duplicate_put_once_its_overwritten_original_arrives() -> None:
+def test_checker_reports_a_duplicate_put_that_stays_visible_after_merging_its_overwrite() -> None:
     split = Split()
     split.log("b", merge(split.states["b"], split.states["a"]))
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_visible_duplicate_put_if_an_overwrite_recorded_its_put_id() -> None:
+def test_checker_reports_an_overwritten_put_that_reappears_despite_a_deduplication_marker() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)

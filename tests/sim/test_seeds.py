@@ -81,7 +81,7 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 @pytest.mark.parametrize("inline_serving", [False, True])
-def test_checkers_observe_the_siblings_log_records_and_hints_that_the_c_code_writes(
+def test_simulation_checkers_see_the_log_records_written_by_the_c_code(
     monkeypatch: pytest.MonkeyPatch, inline_serving: bool
 ) -> None:
     seen, submit = Counter[str](), Witness.on_submit

@@ -149,7 +149,7 @@ def test_truncated_or_extended_batch_is_refused() -> None:
         decode_batch(MESSAGE + bytes(8))
 
 
-def test_changed_header_is_refused_and_changed_body_never_crashes() -> None:
+def test_batch_decoder_detects_a_corrupt_header_and_does_not_crash_on_a_corrupt_body() -> None:
     for at in range(len(MESSAGE)):
         for mask in (0x01, 0x80, 0xFF):
             changed = bytearray(MESSAGE)

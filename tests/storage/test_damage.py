@@ -101,7 +101,7 @@ def test_sample_directory_contains_every_kind_of_file() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("path", [path for path in FILES if path != "IDENTITY"])
-def test_truncated_or_flipped_file_is_never_silently_wrong(path: str) -> None:
+def test_recovery_reports_every_truncation_or_bit_flip_in_a_data_file(path: str) -> None:
     # A shorter log is enough to test partition files, and is faster.
     disk, after = (SHORT, AFTER[:1]) if path.endswith(".arrow") else (DISK, AFTER)
     truth = replayed([*BEFORE, *(one for group in after for one in group)])

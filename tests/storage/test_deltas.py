@@ -103,7 +103,7 @@ def test_restart_restores_states_and_put_ids_from_deltas(seed: int) -> None:
     assert remembered == known if not cuts else remembered.items() <= known.items()
 
 
-def test_retried_put_succeeds_if_a_power_loss_left_it_in_the_snapshot_but_not_the_log() -> None:
+def test_put_that_survived_a_power_loss_only_in_the_snapshot_can_be_retried() -> None:
     """A snapshot may hold a newer state of a key than the last record that survived in the log.
 
     Recovery must not treat that state as replaced. Otherwise the node takes the retried put for an

@@ -82,14 +82,14 @@ def test_log_counts_as_complete_after_a_crash_only_if_its_durability_level_guara
     assert found.complete == level.survives_power
 
 
-def test_empty_log_counts_as_incomplete_after_a_run_at_durability_memory() -> None:
+def test_empty_log_counts_as_incomplete_after_a_kill_in_memory_durability_mode() -> None:
     disk = MemoryDisk()
     assert looked_at(disk.killed(), durability="memory").complete, "no earlier run exists"
     started(disk, durability="memory")
     assert not looked_at(disk.killed(), durability="memory").complete
 
 
-def test_log_of_a_killed_run_counts_as_incomplete_at_durability_memory() -> None:
+def test_log_counts_as_complete_only_after_a_clean_stop_in_memory_durability_mode() -> None:
     """At durability `memory`, writes are acknowledged before any of them reaches the log."""
     disk, memory = MemoryDisk(), {"durability": "memory"}
     store = started(disk, **memory)

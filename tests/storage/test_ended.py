@@ -38,7 +38,7 @@ def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
     return disk.unplugged("synced", "synced")
 
 
-def test_log_synced_after_a_kill_is_trusted_on_another_machine() -> None:
+def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     found = looked_at(on_another_machine(disk), boot_id="boot 2")
@@ -46,11 +46,11 @@ def test_log_synced_after_a_kill_is_trusted_on_another_machine() -> None:
     assert held(found) == replayed(RECORDS)
 
 
-def test_log_without_sync_marker_counts_as_incomplete_on_another_machine() -> None:
+def test_log_not_fsynced_after_a_kill_counts_as_incomplete_on_another_machine() -> None:
     assert looked_at(on_another_machine(killed()), boot_id="boot 2").doubted == EVERY
 
 
-def test_sync_marker_is_not_written_if_the_log_fsync_fails() -> None:
+def test_log_is_not_marked_as_fsynced_if_the_fsync_fails() -> None:
     disk = killed()
     disk.refuses_to_sync = True
     with pytest.raises(SyncFailedError):
@@ -68,7 +68,7 @@ def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> N
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_log_marked_as_synced_after_a_kill_is_not_trusted_after_a_second_kill() -> None:
+def test_fsync_after_one_kill_does_not_make_the_log_count_as_complete_after_the_next_kill() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -76,7 +76,7 @@ def test_log_marked_as_synced_after_a_kill_is_not_trusted_after_a_second_kill() 
     assert looked_at(on_another_machine(disk.killed()), boot_id="boot 3").doubted == EVERY
 
 
-def test_killed_nodes_log_is_not_marked_as_synced_if_the_node_has_run_again() -> None:
+def test_log_of_a_killed_node_is_not_marked_as_fsynced_if_the_node_has_since_restarted() -> None:
     disk = killed()
     synced = sync_log(disk)
     started(disk).append([record(50)])
@@ -85,7 +85,7 @@ def test_killed_nodes_log_is_not_marked_as_synced_if_the_node_has_run_again() ->
     assert not left.exists(ENDED)
 
 
-def test_log_is_not_marked_as_synced_if_the_node_restarts_during_the_sync(
+def test_log_is_not_marked_as_fsynced_if_its_killed_node_restarts_during_the_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()
@@ -99,7 +99,7 @@ def test_log_is_not_marked_as_synced_if_the_node_restarts_during_the_sync(
     assert not disk.exists(ENDED)
 
 
-def test_log_truncated_after_its_sync_marker_counts_as_incomplete() -> None:
+def test_log_counts_as_incomplete_if_it_is_truncated_after_being_marked_as_fsynced() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     last = max(name for name in disk.names("") if name.startswith("log-"))
@@ -107,19 +107,19 @@ def test_log_truncated_after_its_sync_marker_counts_as_incomplete() -> None:
     assert looked_at(disk, boot_id="boot 2").doubted == EVERY
 
 
-def test_sync_marker_is_not_trusted_at_durability_memory() -> None:
+def test_log_fsynced_after_a_kill_still_counts_as_incomplete_in_memory_durability_mode() -> None:
     disk = killed(durability="memory")
     mark_ended(disk, sync_log(disk))
     assert looked_at(disk, boot_id="boot 2", durability="memory").doubted == EVERY
 
 
-def test_empty_directory_gets_no_sync_marker() -> None:
+def test_directory_without_a_log_is_not_marked_as_fsynced() -> None:
     disk = MemoryDisk()
     mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)
 
 
-def test_fsync_after_a_kill_does_not_clear_the_incomplete_flag_of_a_log_on_a_full_disk() -> None:
+def test_torn_log_on_a_full_disk_still_counts_as_incomplete_after_a_kill_and_an_fsync() -> None:
     """A node finds a torn log on a full disk and is killed. The log must stay doubted."""
     disk = on_another_machine(killed())
     disk.room = 0

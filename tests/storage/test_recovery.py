@@ -178,7 +178,7 @@ def test_torn_tail_after_a_power_loss_costs_no_fsynced_record(how: str) -> None:
         }
 
 
-def test_log_at_durability_written_counts_as_incomplete_after_a_power_loss() -> None:
+def test_log_counts_as_incomplete_after_a_reboot_if_writes_were_acknowledged_before_fsync() -> None:
     disk = written()
     assert looked_at(disk.killed()).complete
     assert looked_at(disk.killed(), boot_id="boot 2").doubted == frozenset(range(8))

@@ -152,7 +152,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_callback_gets_overwrites_logged_before_the_snapshot() -> None:
+def test_recovery_reports_overwrites_that_were_logged_before_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -192,7 +192,7 @@ def test_recovery_reports_each_overwrite_once_even_if_the_snapshot_has_later_wri
     assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
-def test_recovery_callback_gets_an_overwrite_that_is_in_the_snapshot_but_not_the_log() -> None:
+def test_recovery_reports_an_overwrite_that_reached_the_snapshot_but_not_the_log() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -206,7 +206,7 @@ def test_recovery_callback_gets_an_overwrite_that_is_in_the_snapshot_but_not_the
     assert reported == [(b"k", b"one", b"two")]
 
 
-def test_recovery_finds_the_newest_state_if_the_snapshot_is_ahead() -> None:
+def test_recovery_finds_the_newest_state_of_keys_written_during_a_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -299,7 +299,7 @@ def test_clean_stop_removes_a_snapshot_that_is_not_finished(disk: Disk) -> None:
     assert found.complete and found.notes == [] and held(found) == replayed([record(0)])
 
 
-def test_clean_stop_record_is_durable() -> None:
+def test_log_counts_as_complete_if_power_is_lost_after_a_clean_shutdown() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -308,7 +308,7 @@ def test_clean_stop_record_is_durable() -> None:
     assert found.complete and held(found) == replayed([record(0)])
 
 
-def test_clean_stop_record_in_the_middle_of_the_log_is_not_trusted() -> None:
+def test_shutdown_record_in_the_middle_of_the_log_does_not_prove_a_clean_shutdown() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -320,7 +320,7 @@ def test_clean_stop_record_in_the_middle_of_the_log_is_not_trusted() -> None:
     assert found.frames == 2 and not found.complete
 
 
-def test_clean_stop_record_is_void_after_a_later_append() -> None:
+def test_earlier_clean_shutdown_does_not_hide_the_loss_of_later_appends() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -332,7 +332,7 @@ def test_clean_stop_record_is_void_after_a_later_append() -> None:
     assert looked_at(left, boot_id="boot 2").doubted == EVERY
 
 
-def test_run_without_appends_keeps_the_clean_stop_record() -> None:
+def test_log_still_counts_as_complete_after_restarts_without_any_write() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -344,7 +344,7 @@ def test_run_without_appends_keeps_the_clean_stop_record() -> None:
         assert len(disk.contents()) == size, "a run without appends must create no file"
 
 
-def test_damaged_clean_stop_record_is_not_trusted() -> None:
+def test_damaged_shutdown_record_does_not_prove_a_clean_shutdown() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=SEGMENT_BYTES + 1)
     store.append([record(0)])
@@ -473,7 +473,7 @@ while True:
 
 
 @pytest.mark.extended
-def test_killed_process_loses_no_record_that_it_reported(tmp_path: Path) -> None:
+def test_killed_process_loses_no_record_whose_append_had_returned(tmp_path: Path) -> None:
     root = Path(__file__).resolve().parents[2]
     child = subprocess.Popen(
         [sys.executable, "-c", APPENDING, str(tmp_path)],

@@ -16,7 +16,9 @@ from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 
 
-def test_key_stays_deleted_although_only_its_old_value_is_stored(tmp_path: Path) -> None:
+def test_deleted_key_in_golden_data_stays_deleted_although_one_replica_has_its_old_value(
+    tmp_path: Path,
+) -> None:
     shutil.copytree(Path(__file__).parent / "cutoff" / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = Loopback(stored.folder, nodes=3)

@@ -33,7 +33,7 @@ async def get_exact_when_available(client: AsyncClient, keys: list[str]) -> dict
                 await asyncio.sleep(0.02)
 
 
-def test_data_of_release_0_5_is_served_with_versions_and_contexts(tmp_path: Path) -> None:
+def test_data_versions_and_context_tokens_of_release_0_5_remain_valid(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     recorded = json.loads((FIXTURES / "told.json").read_text("utf-8"))

@@ -50,7 +50,9 @@ async def check(client: AsyncClient) -> None:
     assert not (await client.get("key-0")).found
 
 
-def test_data_directory_of_first_release_is_served_with_contexts(old: StoredCluster) -> None:
+def test_data_directory_and_context_tokens_of_the_first_release_remain_valid(
+    old: StoredCluster,
+) -> None:
     async def scenario() -> None:
         async with served(old) as cluster:
             assert not any(node.node.replica.in_doubt for node in cluster.nodes.values())

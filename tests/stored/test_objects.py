@@ -32,11 +32,11 @@ VALUE = {
 TABLE = pa.table({"n": [1, None], "s": ["a", "b"]})
 
 
-def test_objects_codec_reads_and_reproduces_its_golden_file() -> None:
+def test_object_codec_decodes_its_golden_file_and_encodes_the_same_bytes() -> None:
     stored = (SAMPLES / "values").read_bytes()
     assert repr(codec("objects").decode(stored)) == repr(VALUE)
     assert codec("objects").encode(VALUE) == stored
 
 
-def test_stored_table_is_read() -> None:
+def test_arrow_table_encoded_in_format_version_1_can_still_be_decoded() -> None:
     assert codec("objects").decode((SAMPLES / "table").read_bytes()) == TABLE

@@ -47,7 +47,7 @@ async def check_changes(client: AsyncClient) -> None:
     assert [await client.shared_flag(key).is_set() for key in FLAGS] == [False, True]
 
 
-def test_stored_shared_values_are_read_and_changed(tmp_path: Path) -> None:
+def test_crdts_stored_in_their_first_format_can_still_be_read_and_updated(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     recorded = json.loads((FIXTURES / "told.json").read_text("utf-8"))
@@ -69,7 +69,7 @@ def test_stored_shared_values_are_read_and_changed(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_dumped_shared_values_are_decoded() -> None:
+def test_crdts_dumped_in_their_first_format_can_still_be_decoded() -> None:
     rows = map(json.loads, (FIXTURES / "dump.ndjson").read_text("utf-8").splitlines()[1:])
     found = {row["key"]: shared_contents(base64.b64decode(row["value_base64"])) for row in rows}
     assert found == {**SETS, "dict": DICT, **FLAGS}

@@ -37,7 +37,7 @@ def test_disk_that_already_has_a_name_file_is_not_renamed(folder: Path) -> None:
     assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
-def test_golden_cluster_file_marks_the_machine_of_a_removed_node_to_stay_empty(
+def test_golden_cluster_file_records_that_a_removed_nodes_machine_gets_no_new_node(
     folder: Path,
 ) -> None:
     stored = read_stored(folder)
@@ -48,7 +48,7 @@ def test_golden_cluster_file_marks_the_machine_of_a_removed_node_to_stay_empty(
     assert [one.name for one in founders if is_left_empty(one.machine, placement.view)] == ["n4"]
 
 
-def test_missing_spread_setting_is_inferred_from_the_disk_or_named_in_an_error(
+def test_missing_multi_machine_flag_in_the_cluster_file_is_inferred_or_reported_as_an_error(
     folder: Path,
 ) -> None:
     content = json.loads((folder / "CLUSTER.json").read_text())
@@ -69,7 +69,9 @@ def test_golden_file_of_a_partly_deleted_cluster_is_readable() -> None:
 
 
 @pytest.mark.parametrize("setting", [120, 60, 0])
-def test_settings_survive_a_rewrite_by_an_older_release(tmp_path: Path, setting: int) -> None:
+def test_new_settings_survive_when_an_older_release_rewrites_the_cluster_file_without_them(
+    tmp_path: Path, setting: int
+) -> None:
     folder = shutil.copytree(Path(__file__).parent / "spread_deleting", tmp_path / "data")
     before = read_stored(folder)
     assert before and keep_following(folder, before.config.cluster_id, setting)

@@ -279,7 +279,7 @@ def test_protocol_downgrade_by_a_third_party_is_refused(where: int, field: int) 
     st.integers(0, 8),
     st.sampled_from([0, 1, 2, 3, 4, 10**6, b"", b"x" * 16, b"x" * 32, "", "client", None]),
 )
-def test_handshake_with_an_altered_field_gives_no_wrong_result(
+def test_tampered_handshake_either_fails_or_ends_with_the_untampered_result(
     step: int, field: int, value: Any
 ) -> None:
 

@@ -180,7 +180,7 @@ def test_peer_reconnects_after_unanswered_pings(on_net: Any) -> None:
         assert net.ends.all() == [Failure.LOST]
 
 
-def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None:
+def test_longer_ping_interval_lowers_the_number_of_pings_that_a_peer_may_miss(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         log: list[Any] = []
@@ -198,7 +198,7 @@ def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None
         assert peer._max_missed == 3
 
 
-def test_paused_program_does_not_drop_its_connections(on_net: Any) -> None:
+def test_pause_of_the_local_process_does_not_make_its_connections_time_out(on_net: Any) -> None:
     """Missed pings are counted, not timed, so a long local pause counts as at most one miss."""
 
     @on_net

@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_put_that_succeeds_while_its_retry_is_pending_is_resent_with_the_retry_flag(
+def test_successful_put_is_resent_for_deduplication_if_a_retry_of_it_is_still_in_flight(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -186,7 +186,7 @@ def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refus
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_successful_put_is_not_resent_if_it_was_the_only_attempt_or_itself_a_retry(
+def test_successful_put_is_not_resent_for_deduplication_if_no_duplicate_can_go_undetected(
     pool, request_
 ) -> None:
     attempts = Attempts(PUT, pool)
@@ -269,7 +269,9 @@ _replies = st.sampled_from(
 
 
 @given(st.lists(_replies, max_size=20), st.integers(0, 3))
-def test_put_that_may_have_been_applied_ends_done_or_unknown(events: list[Any], count: int) -> None:
+def test_put_that_may_have_been_applied_is_never_reported_as_a_definite_failure(
+    events: list[Any], count: int
+) -> None:
     attempts = Attempts(PUT, [f"c{i}" for i in range(count)])
     out, maybe_applied, ended = attempts.start(), False, 0
     for event in [*events, "late"]:
@@ -335,7 +337,7 @@ def test_put_that_fails_as_unavailable_is_not_retried_at_a_coordinator_already_t
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_merged_get_replies_keep_the_degraded_flag_that_came_with_each_value(
+def test_retried_batch_get_flags_a_value_as_degraded_only_if_it_came_in_a_degraded_reply(
     strict: bool, again: bool
 ) -> None:
     """Older releases flag a whole answer as degraded, rather than single keys.
@@ -395,7 +397,7 @@ def test_unavailable_key_is_reported_as_overloaded_if_its_retry_is_refused_for_o
 
 
 @pytest.mark.parametrize("code", [Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST, None])
-def test_retry_goes_to_a_third_coordinator_if_the_second_did_not_start_it(
+def test_put_goes_to_a_third_coordinator_if_the_second_one_never_started_the_retry(
     code: Code | None,
 ) -> None:
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
@@ -489,7 +491,7 @@ def test_possibly_applied_linearizable_write_is_resent_with_the_retry_flag() -> 
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_client_awaits_its_pending_retry_if_the_first_attempt_fails_the_write_condition() -> None:
+def test_client_waits_for_a_retry_in_flight_before_reporting_a_failed_conditional_write() -> None:
     """c2 may still apply the write after c1 has found that its condition does not hold."""
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
@@ -498,7 +500,7 @@ def test_client_awaits_its_pending_retry_if_the_first_attempt_fails_the_write_co
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_linearizable_write_is_unknown_if_other_attempt_is_not_answered() -> None:
+def test_rejected_conditional_write_has_an_unknown_outcome_if_its_retry_is_never_answered() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")
@@ -507,7 +509,7 @@ def test_linearizable_write_is_unknown_if_other_attempt_is_not_answered() -> Non
     assert [failure.code for failure in answered.reply.failures] == [Code.UNKNOWN]
 
 
-def test_unmet_write_condition_is_returned_at_once_from_a_retry_or_from_a_sole_attempt() -> None:
+def test_failed_conditional_write_is_reported_at_once_if_no_retry_can_still_apply_it() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")
@@ -547,7 +549,7 @@ def test_merged_replies_for_linearizable_keys_keep_the_later_timestamp() -> None
     assert merge_replies(away, replace(WRITTEN, clock=5)).clock == 7
 
 
-def test_coordinator_without_linearizable_keys_is_skipped() -> None:
+def test_client_skips_a_coordinator_too_old_to_support_linearizable_keys() -> None:
     old = Refused(12, "no message is of kind 60")
     attempts = Attempts(EXACT, ["old", "new"])
     attempts.start()

@@ -85,14 +85,14 @@ def test_client_with_a_wrong_clock_succeeds_at_its_second_attempt() -> None:
             assert [add(client, owner, wall_ms, is_corrected=own) for _ in "12"] == [None, b"1"]
 
 
-def test_keeps_own_time_option_stamps_new_writes_with_local_time_despite_known_skew() -> None:
+def test_client_can_be_configured_to_timestamp_new_writes_without_correcting_clock_skew() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + HOUR)
     assert add(client, ahead, NOW) is None
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_client_keeps_its_learned_clock_offset_if_a_write_with_local_time_is_refused() -> None:
+def test_client_keeps_its_clock_correction_after_an_uncorrected_write_is_refused() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
@@ -107,7 +107,7 @@ def test_ids_stay_unique_if_the_clock_is_set_back_to_the_same_time_twice() -> No
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_pending_write_stays_pending_if_the_clock_goes_back_and_an_earlier_write_ends() -> None:
+def test_client_does_not_declare_a_pending_write_finished_after_its_clock_is_set_back() -> None:
     client = ExactClient(ME, keeps_own_time=True)
     earlier = client.start([ADD], NOW)
     client.on_time(NOW + 5000)
@@ -120,7 +120,7 @@ def test_pending_write_stays_pending_if_the_clock_goes_back_and_an_earlier_write
 BROKEN_RULES = {
     "ids of an earlier client id end those of the current one": (
         (IdGenerator, "has_made", lambda *_: True),
-        test_pending_write_stays_pending_if_the_clock_goes_back_and_an_earlier_write_ends,
+        test_client_does_not_declare_a_pending_write_finished_after_its_clock_is_set_back,
     ),
     "unknown outcomes are retried": (
         (exact, "may_retry", lambda code, is_write: True),
@@ -140,7 +140,7 @@ BROKEN_RULES = {
     ),
     "any refusal sets the corrected time back": (
         (ExactClient, "on_reply", lambda c, done, ms, _: c._corrected.learn(done.clock, ms, True)),
-        test_client_keeps_its_learned_clock_offset_if_a_write_with_local_time_is_refused,
+        test_client_keeps_its_clock_correction_after_an_uncorrected_write_is_refused,
     ),
     "the client id stays when the clock is set back": (
         (exact, "IdGenerator", lambda _: IdGenerator(ME)),
@@ -172,7 +172,7 @@ def test_batches_are_limited_by_their_keys_and_their_bytes() -> None:
     assert [len(queue.take()) for _ in range(4)] == [MAX_KEYS, 2, 1, 0]
 
 
-def test_client_delays_its_next_batch_and_sends_none_if_too_many_batches_are_in_flight() -> None:
+def test_client_slows_and_then_stops_sending_as_more_batches_are_in_flight() -> None:
     queue, times = BatchQueue(BatchPolicy(10**6, 3, 2, 1.0), Limits()), []
     for now in (5.0, 5.5, 6.0):
         batch = queue.on_sent([b"k"], now)

@@ -37,7 +37,7 @@ def test_id_generator_with_a_slow_clock_keeps_the_offset_learned_from_the_cluste
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
-def test_id_generator_does_not_advance_its_time_when_a_reply_repeats_its_own_timestamp() -> None:
+def test_id_timestamps_do_not_creep_forward_when_replies_echo_them() -> None:
     clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)
@@ -59,7 +59,7 @@ def test_id_generator_tracks_the_start_time_of_the_oldest_unfinished_operation()
     assert clock.settled_ms == 30
 
 
-def test_id_generator_adopts_the_clusters_time_after_an_id_is_refused_as_too_far_ahead() -> None:
+def test_id_generator_with_a_fast_clock_switches_to_cluster_time_after_an_id_is_refused() -> None:
     clock = IdGenerator(ME)
     (far,) = clock.begin(9_000_000, 1)
     clock.learn(1_000, wall_ms=9_000_000, is_refused=True)

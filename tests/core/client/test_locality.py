@@ -81,7 +81,7 @@ def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
     assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
-def test_client_ignores_locality_if_all_coordinators_share_a_machine_or_one_names_none():
+def test_client_ignores_locality_if_coordinators_share_one_machine_or_a_machine_is_unknown():
     records = coordinators(3)
     assert are_spread(records)
     assert not are_spread([*records, record("c9")])

@@ -202,7 +202,7 @@ def test_coordinator_paused_past_the_replication_grace_period_sends_nothing_more
     assert reply(at, mint, MINTED, now=10_000.0) == []
 
 
-def test_timeout_of_a_late_hinted_write_ends_within_the_puts_replication_grace_period() -> None:
+def test_hinted_write_sent_late_does_not_outlast_the_replication_deadline_of_its_put() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -279,7 +279,7 @@ BEGIN_S = 2 * DEFAULT_P99_S
 LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
 
 
-def test_put_gives_each_owner_a_short_timeout_except_the_last_owner_it_can_try() -> None:
+def test_put_gives_the_last_owner_all_remaining_time_and_earlier_owners_a_short_timeout() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert mint.timeout_s == BEGIN_S
@@ -557,14 +557,14 @@ def test_ring_change_does_not_split_a_batch_put_while_its_first_try_may_succeed(
     assert at.in_flight == 1
 
 
-def test_batch_put_is_regrouped_by_the_new_ring_once_its_pending_first_attempt_fails() -> None:
+def test_batch_put_is_split_among_the_new_owners_once_its_write_to_the_old_owner_fails() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     of_twin, of_k = at.on_failure(first.call, True, 0.2, WALL)
     assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
 
 
-def test_batch_put_is_split_after_a_ring_change_once_no_node_accepts_the_whole_batch() -> None:
+def test_batch_put_that_every_owner_refused_is_split_and_retried_after_a_ring_change() -> None:
     """The remaining owner was skipped because the keys' owners differ.
 
     The split allows it again.
@@ -626,7 +626,9 @@ def test_refused_hedged_write_is_not_retried_once_the_original_succeeded() -> No
     assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
 
 
-def test_stored_batch_put_is_not_resent_if_its_hedged_write_met_a_ring_mismatch() -> None:
+def test_hedged_write_refused_for_a_ring_mismatch_is_not_retried_if_the_original_succeeded() -> (
+    None
+):
     at = coordinator()
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)

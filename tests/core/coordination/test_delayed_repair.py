@@ -70,7 +70,9 @@ def test_read_repair_is_skipped_if_the_missing_write_was_only_in_flight() -> Non
     [minted_at(WALL - RECENT_MS), with_mark(RECENT, mark_of(bytes(16), put_ids_of(RECENT)[0]))],
     ids=["older", "minted twice"],
 )
-def test_read_repair_is_immediate_for_old_versions_and_puts_applied_twice(held: bytes) -> None:
+def test_read_repair_is_not_delayed_if_the_missing_write_is_old_or_was_applied_twice(
+    held: bytes,
+) -> None:
     at = coordinator()
     ((node, _),) = repairs_in(answer_all(at, ask(at, GET), held, None, held))
     assert node == OWNERS[1] and at.on_tick(0.2, WALL) == at.on_tick(0.3, WALL) == []

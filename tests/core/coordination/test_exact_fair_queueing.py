@@ -113,7 +113,7 @@ def test_timeout_of_a_large_batch_reports_its_unstarted_keys_as_overloaded() -> 
     assert ask(at, "long", KEYS[0], now=11.0), "the capacity was released"
 
 
-def test_batch_resent_by_a_client_times_out_with_unknown_outcomes_even_for_queued_keys() -> None:
+def test_timeout_of_a_retried_batch_gives_even_its_unstarted_keys_an_unknown_outcome() -> None:
     at = coordinator()
     first, _ = at.on_request("long", put_of(*KEYS, again=True), 1.0, 0.0, WALL, "long")
     done(at, first)

@@ -100,7 +100,7 @@ def test_linearizable_write_is_retried_with_retry_flag_after_lost_owner() -> Non
     assert at.reply(1, failed(Code.UNKNOWN)) == [to_node(B, 2, again=True)]
 
 
-def test_unmet_write_condition_is_not_returned_to_the_client_while_a_retry_is_in_flight() -> None:
+def test_failed_conditional_write_is_not_reported_while_a_retry_is_in_flight() -> None:
     """A's refusal is not final, because the retry at B may still apply the write."""
     at = Coordinating()
     asked = at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
@@ -116,14 +116,14 @@ def test_linearizable_write_succeeds_at_once_if_a_suspected_owner_reports_succes
     assert at.reply(2, REFUSED) == []
 
 
-def test_unmet_write_condition_reported_by_a_retry_is_returned_to_the_client_at_once() -> None:
+def test_conditional_write_that_fails_on_its_retry_is_reported_at_once() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(2, REFUSED) == expected
 
 
-def test_unmet_write_condition_is_returned_to_the_client_once_no_retry_is_in_flight() -> None:
+def test_failed_conditional_write_is_reported_once_no_retry_is_in_flight() -> None:
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(2, CLOSED) == [to_node(C, 3, again=True)]
@@ -210,7 +210,7 @@ def test_linearizable_write_is_not_retried_near_its_deadline() -> None:
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)
 
 
-def test_expired_operation_id_fails_a_first_attempt_and_gives_a_retry_an_unknown_outcome() -> None:
+def test_write_with_an_expired_id_fails_but_has_an_unknown_outcome_if_it_is_a_retry() -> None:
     at = Coordinating()
     (answer,) = at.reply(1, failed(Code.EXPIRED, 0, 0))
     assert answer.message.failures == (Failure(0, Code.EXPIRED, 0, 0),)
@@ -223,7 +223,7 @@ def test_expired_operation_id_fails_a_first_attempt_and_gives_a_retry_an_unknown
     assert answer.message.failures == (Failure(0, Code.UNKNOWN, 0, 0),)
 
 
-def test_owners_without_linearizable_keys_are_reported_as_too_old() -> None:
+def test_request_fails_as_unsupported_if_the_owners_predate_linearizable_keys() -> None:
     at = Coordinating()
     for call in (1, 2):
         at.reply(call, Refused(Code.BAD_REQUEST, "not a request to a storage node"))
@@ -254,7 +254,7 @@ def test_only_unfinished_keys_of_a_linearizable_batch_are_retried() -> None:
     )
 
 
-def test_keys_and_values_of_the_wrong_size_fail_alone() -> None:
+def test_key_or_value_of_invalid_size_does_not_fail_the_rest_of_its_batch() -> None:
     message = replace(put_of(b"", KEY, KEY), values=[b"v", b"w" * 11, b"v"])
     at = Coordinating(message)
     (asked,) = at.begun

@@ -199,7 +199,7 @@ def test_single_client_gets_a_higher_concurrency_limit_until_a_second_client_com
         assert minted(at, second, 0.002) == []
 
 
-def test_request_that_can_hardly_finish_before_timeout_is_not_begun() -> None:
+def test_queued_request_is_refused_if_too_little_of_its_timeout_remains_to_finish_it() -> None:
     """A client can safely retry a request that never began, unlike one that timed out."""
     at = coordinator()
     for turn in range(100):

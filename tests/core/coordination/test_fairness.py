@@ -168,7 +168,7 @@ def test_fair_queue_serves_every_request_and_keeps_each_clients_order(
         assert mine == sorted(mine)
 
 
-def test_fair_queue_counts_as_shared_for_a_while_after_a_request_from_a_different_client() -> None:
+def test_fair_queue_reports_whether_several_clients_have_used_it_recently() -> None:
     at = FairQueue()
     assert not at.is_shared(None, 1.0) and not at.is_shared(None, 2.0)
     assert at.is_shared("b", 3.0) and at.is_shared("b", 2.9 + SHARED_FOR_S)

@@ -226,7 +226,7 @@ def test_get_that_no_owner_answers_by_its_deadline_fails_with_the_error_code_unk
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.EXPIRED])
 @pytest.mark.parametrize("strict", [False, True])
-def test_get_is_overloaded_if_busy_owners_would_complete_the_quorum(
+def test_get_fails_as_overloaded_if_only_overloaded_owners_keep_it_from_a_quorum(
     code: Code, strict: bool
 ) -> None:
     get = new_get(strict=strict, spares=())
@@ -245,7 +245,7 @@ def test_get_is_unavailable_if_quorum_fails_even_with_busy_owners() -> None:
     assert get.on_failure(C) == [unavailable(0)]
 
 
-def test_get_returns_a_possibly_stale_value_instead_of_failing_if_an_owner_is_busy() -> None:
+def test_get_without_a_quorum_prefers_a_possibly_stale_value_to_an_overload_error() -> None:
     get = new_get()
     get.start()
     get.on_fetched(A, Fetched([NEW]))

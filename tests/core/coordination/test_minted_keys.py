@@ -71,7 +71,7 @@ def test_version_from_a_late_reply_to_a_put_is_merged_with_that_of_the_first_rep
     assert it.outcome(Code.OK, 2, 2, "").contexts == [merge(CLOCKS[0], clock_of(late)), *CLOCKS[1:]]
 
 
-def test_versions_in_the_slower_reply_to_a_hedged_batch_put_are_merged_key_by_key() -> None:
+def test_both_replies_to_a_hedged_batch_put_are_merged_key_by_key() -> None:
     refused: list[Any] = [None, *STATES[1:]]
     it = made(Minted(refused, [None, *CLOCKS[1:]], [MANY, 0, 0]))
     late = state(version(dot("b", 1), b"v"))

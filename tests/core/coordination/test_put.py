@@ -165,7 +165,9 @@ def test_put_waits_for_a_slow_owner_if_all_other_nodes_have_refused() -> None:
     assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
-def test_put_has_unknown_outcome_if_its_hedge_is_refused_while_its_first_try_is_pending() -> None:
+def test_put_has_an_unknown_outcome_if_one_owner_refuses_it_while_another_may_yet_apply_it() -> (
+    None
+):
     put = new_put()
     put.start()
     put.on_late(A)
@@ -173,7 +175,7 @@ def test_put_has_unknown_outcome_if_its_hedge_is_refused_while_its_first_try_is_
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_owner_that_refused_a_put_as_expired_counts_toward_w_once_it_stores_a_copy() -> None:
+def test_owner_that_refused_the_initial_write_still_counts_toward_w_after_replication() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -207,7 +209,7 @@ def test_second_version_of_a_hedged_put_is_replicated_even_after_the_answer() ->
     assert put.closed
 
 
-def test_fully_replicated_put_stays_open_until_its_pending_hedged_request_fails() -> None:
+def test_coordinator_tracks_a_fully_replicated_put_until_its_hedged_request_has_ended() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -256,7 +258,7 @@ def test_put_refused_by_full_nodes_reports_their_memory_usage() -> None:
     assert put.closed and put.on_minted(A, MINTED) == []
 
 
-def test_fallback_replica_takes_a_put_that_owners_refuse_for_memory() -> None:
+def test_put_goes_to_fallback_replicas_if_the_owners_are_out_of_memory() -> None:
     put = new_put()
     put.start()
     put.on_refused(A, Code.NO_MEMORY)
@@ -275,7 +277,7 @@ def test_fallback_replica_takes_a_put_that_owners_refuse_for_memory() -> None:
         (Code.EXPIRED, "came too late", OVERLOADED_TEXT),
     ],
 )
-def test_put_refused_for_load_by_any_owner_ends_as_overloaded(
+def test_put_that_all_owners_refuse_fails_as_overloaded_if_any_of_them_was_overloaded(
     code: Code, text: str, told: str
 ) -> None:
     """Overload takes precedence over other refusals. Nothing was applied, so a retry is safe."""
@@ -290,7 +292,7 @@ def test_put_refused_for_load_by_any_owner_ends_as_overloaded(
         assert put.closed and put.on_minted(A, MINTED) == []
 
 
-def test_initial_write_refused_for_load_goes_to_the_next_owner() -> None:
+def test_put_goes_to_the_next_owner_if_the_first_is_overloaded() -> None:
     put = new_put()
     put.start()
     assert put.on_refused(A, Code.OVERLOADED, MINT) == [Send(B, MINT)]
@@ -322,7 +324,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_put_refused_after_an_unanswered_attempt_has_unknown_outcome_unless_its_context_is_invalid(
+def test_refusal_of_a_retried_put_is_a_definite_failure_only_for_an_invalid_context(
     code: Code, end: Code
 ) -> None:
     put = new_put()
@@ -389,7 +391,7 @@ def test_put_fails_as_overloaded_if_every_owner_refuses_it_as_expired_or_overloa
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.EXPIRED])
-def test_merge_refused_for_load_is_retried_with_growing_pauses(code: Code) -> None:
+def test_replication_to_an_overloaded_owner_is_retried_with_exponential_backoff(code: Code) -> None:
     put = new_put(spares=())
     put.start()
     put.on_minted(A, MINTED)
@@ -470,7 +472,7 @@ def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
-def test_fallback_replica_may_substitute_for_a_second_owner_once_the_first_has_the_put(
+def test_fallback_replica_is_reused_for_another_owner_once_the_first_owner_stores_the_put(
     event: Any,
 ) -> None:
     put = new_put(w=3, spares=(D,))
@@ -648,7 +650,7 @@ _suspected = st.frozensets(st.sampled_from([A, B, C, D, E]), max_size=3)
 
 
 @given(_steps, _suspected, st.integers(1, 3), st.booleans())
-def test_put_is_answered_once_and_truthfully_in_any_event_order(
+def test_put_gets_exactly_one_correct_reply_in_any_event_order(
     steps: list[tuple[str, int]], suspected: frozenset[bytes], w: int, strict: bool
 ) -> None:
     driver = Driver(new_put(*suspected, w=w, strict=strict), w, strict)
@@ -680,7 +682,7 @@ def test_put_without_failures_succeeds_in_any_event_order(
 # Owners that are replaced during the put.
 
 
-def test_ack_of_a_replaced_owner_counts_toward_w_only_once_its_replacement_has_the_put() -> None:
+def test_put_is_resent_to_a_replacement_node_and_the_old_nodes_ack_no_longer_counts() -> None:
     """The replacement may have copied the other owners' data before they received this put."""
     put = new_put()
     put.start()

@@ -182,7 +182,7 @@ def test_only_keys_that_missed_the_read_quorum_are_flagged_possibly_stale() -> N
     assert asked(z=none, x=whole, y=whole).degraded is False
 
 
-def test_batch_gets_a_single_overload_error_only_if_every_key_fails_as_overloaded() -> None:
+def test_whole_batch_is_refused_as_overloaded_only_if_every_key_failed_from_overload() -> None:
     """The reply is that of an overloaded coordinator, which every client retries automatically."""
     x, y = keys_of_different_routes(2)
     busy, done = Failure(0, Code.OVERLOADED, 2, 0, "busy"), seen(dot("a", 1))

@@ -96,12 +96,12 @@ def test_fallback_replica_is_chosen_in_a_zone_without_another_copy() -> None:
     assert pair_stand_ins(placed(A, B, C, **zones)) == ((A, D), (B, E), (C, F))
 
 
-def test_zone_of_an_unreachable_owner_is_free_for_its_fallback_replica() -> None:
+def test_fallback_replica_may_be_in_the_zone_of_the_unreachable_owner() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "x", "F": "z"}
     assert StandIns(placed(**zones)).next_for(A) == E
 
 
-def test_fallback_replica_may_be_in_any_zone_without_a_copy_not_just_the_failed_owners() -> None:
+def test_fallback_replica_need_not_be_in_the_zone_of_the_failed_owner() -> None:
     zones = {"A": "x", "B": "y", "C": "z", "D": "y", "E": "w", "F": "x"}
     assert pair_stand_ins(placed(A, **zones)) == ((A, E),)
 

@@ -116,7 +116,7 @@ def test_hedged_writes_stay_within_their_budget(wanted: list[bool]) -> None:
     assert speculation.has_budget or spent >= BURST
 
 
-def test_hedging_delay_is_based_on_ping_time_if_writes_are_unmeasured_or_a_ping_is_slow() -> None:
+def test_hedging_delay_takes_the_ping_time_of_the_node_into_account() -> None:
     speculation = Speculation()
     speculation.is_quick = True
     speculation.on_round_trip(b"node", 0.001)

@@ -83,7 +83,7 @@ def test_replication_lag_is_estimated_from_the_fraction_of_stale_reads_at_each_d
     assert shares == [1.0, 0.5, 0.5, 0.0]
 
 
-def test_observed_misses_are_counted_by_quorum_and_age() -> None:
+def test_stale_reads_are_counted_by_quorum_size_and_time_since_the_write() -> None:
     observations = [
         Observation((1.0, 2.0, 50.0), 1.5, (True, False, False)),  # 0.5 ms after W=1, before W=2
         Observation((1.0, 2.0, 50.0), 9.0, (True, True, False)),
@@ -121,7 +121,7 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
     assert at.missed.to_dict()["missed_by_age_ms"] == {}
 
 
-def test_fast_path_get_counts_as_stale_once_if_only_the_slowest_owner_had_the_write() -> None:
+def test_fast_path_get_that_missed_a_write_on_the_slowest_owner_counts_as_one_stale_read() -> None:
     """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
     begun = FastPathRequest("client", message, message.KIND, "client", 1.0, 0.0, WALL, 1024)

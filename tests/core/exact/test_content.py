@@ -64,7 +64,7 @@ def test_content_of_an_exact_key_survives_encoding(
     )
 
 
-def test_empty_bytes_are_read_as_an_empty_content() -> None:
+def test_empty_bytes_decode_to_a_register_without_a_value_or_ttl() -> None:
     assert decode_content(b"") == Content()
     assert lifetime_of(b"") == (0, NO_ID)
 
@@ -186,7 +186,9 @@ def test_write_is_refused_if_its_id_is_too_old_to_be_kept_for_detecting_retries(
     assert apply(pruned(done), in_time) == (pruned(done), answer)
 
 
-def test_number_of_remembered_operations_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_register_keeps_a_bounded_number_of_operation_ids_for_deduplication(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert MAX_RECENT_IDS >= 256  # one ballot can carry this many operations
     monkeypatch.setattr(contents, "MAX_RECENT_IDS", 3)
     content = Content()
@@ -256,14 +258,16 @@ def test_lease_expires_with_a_margin_for_clock_drift_but_a_redis_ttl_has_no_marg
 
 
 @pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
-def test_write_that_keeps_a_keys_ttl_also_keeps_its_allowance_for_clock_drift(kind: Kind) -> None:
+def test_write_that_preserves_a_ttl_also_preserves_its_safety_margin_for_clock_drift(
+    kind: Kind,
+) -> None:
     before, _ = run(Content(), kind, 1, b"1", None, 1000)
     for later in (Kind.ADD, Kind.SET, Kind.PUT):
         after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))
         assert after[2:4] == before[2:4] and after.has_no_margin == (kind == Kind.SET)
 
 
-def test_expire_changes_only_the_lifetime_and_the_version() -> None:
+def test_expire_operation_sets_the_ttl_and_increments_the_version_but_keeps_the_value() -> None:
     after, result = run(HELD, Kind.EXPIRE, 5, None, IF_PRESENT, 700)
     assert (after.value, after.ttl_ms, after.since) == (b"old", 700, id_of(5))
     assert after.has_no_margin and result == Result(Outcome.DONE, HELD.version + 1)
@@ -278,7 +282,9 @@ def test_expire_changes_only_the_lifetime_and_the_version() -> None:
     [(None, Outcome.DONE), (b"0", Outcome.DONE), (b"-10", Outcome.DONE), (b"", Outcome.NO_NUMBER)]
     + [(text, Outcome.REFUSED) for text in (b"007", b"-0", b"-01")],
 )
-def test_add_with_the_integer_condition_refuses_leading_zeros(held: bytes, end: Outcome) -> None:
+def test_increment_that_requires_an_integer_refuses_a_stored_value_with_leading_zeros(
+    held: bytes, end: Outcome
+) -> None:
     assert run(Content(held, 1), Kind.ADD, 5, b"1", IF_INTEGER)[1].outcome == end
 
 

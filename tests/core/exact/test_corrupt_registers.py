@@ -36,7 +36,7 @@ def recovery(stage: Stage) -> int:
 
 
 @pytest.mark.parametrize("way", [accept, move, recovery])
-def test_corrupt_data_is_not_stored(way) -> None:
+def test_node_does_not_store_a_register_that_was_truncated_in_transit(way) -> None:
     stage = Stage()
     stage.put(0, b"value")
     stage.go(10)

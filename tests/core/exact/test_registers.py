@@ -130,7 +130,7 @@ def meta(
         (PartitionMeta(ACCEPTOR_IDS), 0, False),
     ],
 )
-def test_node_keeps_its_right_to_vote_only_if_no_other_node_held_its_replica(
+def test_node_remains_a_paxos_voter_only_if_it_owned_its_replica_without_interruption(
     before: PartitionMeta, generation: int, is_kept: bool
 ) -> None:
     after = before.kept(4, generation, 1)
@@ -146,7 +146,7 @@ def test_node_loses_its_right_to_vote_once_its_replica_moves_to_another_node() -
         assert held.given(ME, known) is held
 
 
-def test_transfer_target_does_not_take_over_an_outdated_acceptor_id_from_the_source() -> None:
+def test_transfer_target_does_not_become_a_voter_if_the_source_acceptor_was_superseded() -> None:
     """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
@@ -195,7 +195,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_in_memory_paxos_promise_is_refused_while_a_failed_append_may_remain_on_disk() -> None:
+def test_paxos_promise_may_not_skip_the_log_after_an_append_that_could_not_be_rolled_back() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])
@@ -219,7 +219,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_acceptor_refuses_earlier_ballots_once_it_learns_that_a_peer_has_a_new_id() -> None:
+def test_acceptor_refuses_ballots_issued_before_another_acceptor_lost_its_promises() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))

@@ -53,7 +53,7 @@ def test_delayed_tombstone_removal_does_not_remove_a_later_write(stage: Stage) -
     assert stage.get(1) == b"new"
 
 
-def test_node_deletes_its_paxos_state_after_transferring_it_but_not_after_being_replaced(
+def test_transfer_source_deletes_its_paxos_state_but_a_replaced_node_keeps_it(
     stage: Stage,
 ) -> None:
     stage.put(0, b"value")

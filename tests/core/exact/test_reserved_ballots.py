@@ -87,7 +87,9 @@ def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
-def test_transfer_target_may_vote_even_if_a_full_disk_kept_the_source_from_ever_voting() -> None:
+def test_transfer_target_becomes_a_voter_even_if_the_source_never_voted_due_to_a_full_disk() -> (
+    None
+):
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN, is_new=True)
     source.on_failed(cut_back=True)
@@ -96,7 +98,7 @@ def test_transfer_target_may_vote_even_if_a_full_disk_kept_the_source_from_ever_
     assert target.owner.acceptor.votes_for(0)
 
 
-def test_transfer_target_with_a_full_disk_can_pass_its_votes_to_the_next_owner() -> None:
+def test_right_to_vote_survives_two_transfers_via_a_node_with_a_full_disk() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)
@@ -105,7 +107,7 @@ def test_transfer_target_with_a_full_disk_can_pass_its_votes_to_the_next_owner()
     assert third.owner.acceptor.votes_for(0)
 
 
-def test_transfer_target_may_not_vote_if_the_source_had_lost_its_paxos_state() -> None:
+def test_transfer_from_a_node_that_lost_its_paxos_state_does_not_make_the_target_a_voter() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN)
     move_slot(source, target, 1)

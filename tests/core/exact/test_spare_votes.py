@@ -67,7 +67,7 @@ def test_node_that_replaces_a_lost_transfer_source_gets_the_targets_registers() 
     assert 1 not in holders(stage)
 
 
-def test_replacement_of_the_only_replica_waits_to_recover_paxos_state_from_a_former_owner() -> None:
+def test_paxos_recovery_waits_for_an_offline_former_owner_that_has_the_only_copy() -> None:
     stage = committed()
     stage.nodes[1].stop(0)
     stage.release()
@@ -130,7 +130,7 @@ def test_paxos_recovery_uses_the_newer_state_if_two_former_owners_still_have_a_c
     assert stage.get(2) is None
 
 
-def test_replacement_ignores_the_outdated_registers_of_an_unfinished_transfer() -> None:
+def test_replacement_node_does_not_recover_stale_values_left_by_an_unfinished_transfer() -> None:
     stage = Stage(1)
     stage.put(0, b"old")
     stage.holds = is_last_page

@@ -48,7 +48,7 @@ def test_copies_are_on_distinct_machines_if_zones_are_few() -> None:
     assert shares(paths, [ONE] * 6, 300, 3) == [*[100] * 3, *[200] * 3]
 
 
-def test_layout_of_three_equal_zones_has_three_owner_sets() -> None:
+def test_nine_nodes_in_three_zones_form_three_disjoint_replica_sets() -> None:
     rows = initial_layout(nodes_in(*"aaabbbccc"), [ONE] * 9, 9, 3)
     assert [set(row) for row in rows] == 3 * [{0, 3, 6}, {1, 4, 7}, {2, 5, 8}]
     assert [row[0] for row in rows] == list(range(9))

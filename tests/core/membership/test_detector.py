@@ -113,7 +113,7 @@ def test_after_its_own_pause_the_detector_suspects_only_nodes_whose_connection_c
     assert detector.suspected == {A}
 
 
-def test_new_view_after_a_pause_of_the_observer_adds_no_suspicion() -> None:
+def test_membership_update_just_after_a_local_pause_makes_the_detector_suspect_no_node() -> None:
     detector = watching(A, B)
     detector.watch([A, B], 5.0)
     assert detector.on_tick(5.01) == frozenset()

@@ -449,7 +449,7 @@ def test_temporary_replacement_node_is_removed_even_if_the_leader_loses_its_jour
     assert model.nodes == "n1 n2 n3"
 
 
-def test_leader_that_forgot_its_plans_gives_a_new_node_data_and_reports_a_drained_node():
+def test_restarted_leader_finishes_adding_a_node_and_reports_a_node_that_was_left_drained():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

@@ -73,7 +73,7 @@ def test_feature_counts_as_unsupported_while_any_node_has_no_membership_record()
     assert not Levels().all_support(Level.DELTAS, view(record(A, FIRST_REVISION)), [A, B])
 
 
-def test_features_learned_from_a_nodes_status_are_forgotten_when_that_node_restarts() -> None:
+def test_cached_feature_level_of_a_node_is_discarded_when_the_node_restarts() -> None:
     levels = Levels()
     levels.on_status(record(A, 0), {"lane": "", "exact": {}})
     cancellations = view(record(A, 0, NEXT))

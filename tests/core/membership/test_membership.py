@@ -64,7 +64,7 @@ def test_later_revision_of_a_membership_record_wins() -> None:
     assert View().with_records([started_again, new]).nodes() == {A: started_again}
 
 
-def test_membership_view_treats_a_renamed_coordinator_as_new_but_not_a_renamed_node() -> None:
+def test_membership_view_identifies_coordinators_by_name_and_storage_nodes_by_id() -> None:
     for role, count in ((NODE_ROLE, 1), (COORDINATOR_ROLE, 2)):
         renamed = replace(record("a", 2, role), name="b")
         assert len(View().with_records([record("a", 1, role), renamed]).records) == count

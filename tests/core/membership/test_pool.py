@@ -66,7 +66,7 @@ def test_invalid_pool_size_is_refused(count: Any) -> None:
         (1, {}, ("c1",), ()),
     ],
 )
-def test_scaling_names_the_coordinators_to_start_and_to_end(
+def test_plan_to_resize_the_pool_lists_the_coordinators_to_start_and_to_stop(
     count: int, present: dict[str, str], starts: tuple[str, ...], ends: tuple[str, ...]
 ) -> None:
     made = scaling_to(pool_names(count), present)
@@ -78,7 +78,7 @@ def test_scaling_names_the_coordinators_to_start_and_to_end(
 
 
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
-def test_coordinators_departure_record_overrides_its_membership_record_despite_clock_skew(
+def test_departed_coordinator_is_dropped_from_the_membership_despite_clock_skew(
     clock_ms: int, chance: bytes
 ) -> None:
     own = record("c1", NOW_MS, chance)
@@ -93,7 +93,7 @@ def test_coordinator_that_restarts_after_leaving_the_cluster_is_a_member_again()
 
 
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
-def test_restarted_coordinator_refutes_the_record_that_says_it_has_left(
+def test_restarted_coordinator_rejoins_although_gossip_says_that_it_has_left(
     clock_ms: int, chance: bytes
 ) -> None:
     own = record("c1", NOW_MS - 3)
@@ -125,7 +125,7 @@ def test_failover_order_contains_each_coordinator_once(outstanding: list[int], t
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_client_tries_the_less_loaded_of_a_rotating_pair_of_coordinators_first(count: int) -> None:
+def test_client_picks_a_coordinator_by_the_power_of_two_choices(count: int) -> None:
     turns = range(7, 7 + count * (count - 1))
     firsts = Counter(try_order([0] * count, turn)[0] for turn in turns)
     assert firsts == dict.fromkeys(range(count), count - 1), "idle coordinators take turns"

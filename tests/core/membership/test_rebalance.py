@@ -66,7 +66,7 @@ def test_chain_of_moves_balances_replicas_if_no_single_move_can() -> None:
     assert held(after) == [32, 32, 64, 32, 32]
 
 
-def test_chain_of_moves_is_used_if_two_nodes_share_all_partitions() -> None:
+def test_rebalancing_goes_through_a_third_node_if_two_nodes_own_the_same_partitions() -> None:
     """Node 0 has a surplus and node 3 a deficit, so a slot must pass through node 1 or 2."""
     before = [(0, 3), (0, 3), (0, 3), (1, 2), (1, 2), (1, 2)]
     weights = [Fraction(2), Fraction(3), Fraction(3), Fraction(4)]
@@ -129,7 +129,7 @@ def test_growing_a_ring_keeps_preference_lists_few_and_their_first_nodes_balance
     assert max(Counter(ring.slots[::3]).values()) <= 1.1 * 1024 / sizes[-1]
 
 
-def test_rebalancing_moves_nothing_just_to_tidy_preference_lists_if_shares_are_equal() -> None:
+def test_balanced_ring_is_left_unchanged_even_with_many_distinct_preference_lists() -> None:
     rows: list[Row] = list(product(range(3), range(3, 6), range(6, 9)))
     assert rebalance_slots(rows, nodes_in("aaabbbccc"), [ONE] * 9) == rows
 

@@ -95,14 +95,14 @@ FAILED = {"state": "failed", "problem": "a certificate"}
         ({"n1": UP, "n2": UP}, 0, ""),
     ],
 )
-def test_node_may_restart_if_it_alone_makes_the_cluster_unhealthy(
+def test_unhealthy_node_is_not_blocked_from_restarting_by_its_own_problem(
     described: dict[str, Any], moving: int, to_start_again: str
 ) -> None:
     assert sole_blocker(described, moving, ["n1"]) == to_start_again
     assert sole_blocker(described, moving, ["n2"]) == ""
 
 
-def test_nodes_with_a_different_tls_mode_or_without_tls_support_are_listed() -> None:
+def test_rolling_restart_finds_the_nodes_that_lack_tls_support_or_use_other_tls_settings() -> None:
     found = [replace(node(f"n{i}", runs), encrypt="/tls" * (i > 2)) for i, runs in RUNS.items()]
     assert with_other_tls(found, "/tls") == {"n1", "n2"}
     assert with_other_tls(found, "") == {"n3", "n4", "n5"}
@@ -125,7 +125,7 @@ def test_count_of_failed_operations_ignores_coordinators_that_restarted() -> Non
     assert failures({}, after) is None
 
 
-def test_restart_risks_are_reported_if_too_few_nodes_remain() -> None:
+def test_rolling_restart_warns_if_stopping_one_node_leaves_too_few_for_a_quorum() -> None:
     assert not list(risks(nodes=4, n=3, r=2, w=2))
     assert len(list(risks(nodes=3, n=3, r=2, w=3))) == 1
     assert len(list(risks(nodes=1, n=1, r=1, w=1))) == 2

@@ -98,7 +98,7 @@ def test_replaced_node_leaves_its_replicas_to_its_replacement() -> None:
     assert A not in {member.node for member in ring.members}
 
 
-def test_replicas_follow_a_chain_of_replacements() -> None:
+def test_last_node_in_a_chain_of_replacements_gets_the_replicas_of_the_first() -> None:
     ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: F}))).ring
     assert ring.slots == tuple(F if owner == A else owner for owner in RING.slots)
 
@@ -116,7 +116,7 @@ def test_only_replicas_of_a_removed_node_get_another_owner() -> None:
         assert after == (replacement if before == C else before)
 
 
-def test_ring_after_removals_does_not_depend_on_the_order_of_joins() -> None:
+def test_replicas_of_removed_nodes_are_reassigned_alike_whatever_order_other_nodes_joined() -> None:
     gone = View(removals={C: NOBODY, D: NOBODY})
     one = knowing(joined("e")).learn(joined("f")).learn(gone)
     other = knowing(joined("f")).learn(joined("e")).learn(gone)
@@ -164,7 +164,7 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
 # Transfer requests.
 
 
-def test_transfer_request_is_listed_for_the_replicas_owner() -> None:
+def test_requested_transfer_is_assigned_only_to_the_current_owner_of_the_replica() -> None:
     slot = slot_of(A)
     transfer_request = TransferRequest(0, b"1", E)
     found = knowing(merge_views(joined(), View(transfer_requests={slot: transfer_request})))
@@ -186,7 +186,7 @@ def test_transfer_request_is_dropped_once_the_replica_has_another_owner() -> Non
     assert slot not in given_to_f.view.transfer_requests
 
 
-def test_transfer_request_is_kept_waiting_if_it_follows_an_owner_change_not_yet_known() -> None:
+def test_transfer_request_that_overtakes_an_ownership_change_is_kept_but_not_started() -> None:
     slot = slot_of(A)
     early = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(1, b"1", E)}))
@@ -238,7 +238,7 @@ def test_request_to_transfer_a_replica_to_its_current_owner_cancels_the_pending_
     assert done.cancellations(A) == {} and done.ring is back.ring
 
 
-def test_pending_transfer_is_cancelled_if_redirected_to_a_removed_node_or_an_owner() -> None:
+def test_redirecting_a_transfer_to_an_invalid_target_cancels_the_transfer() -> None:
     """Otherwise, the first target's promise to keep the slot would block other transfers."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
@@ -281,7 +281,7 @@ def test_replacement_node_does_not_inherit_a_replica_that_the_old_node_transferr
     assert found.ring.slots[slot] == F and slot not in found.inherited(E)
 
 
-def test_replica_is_not_taken_over_just_because_its_owners_membership_record_is_delayed() -> None:
+def test_node_does_not_claim_a_replica_whose_owner_it_has_not_yet_heard_of() -> None:
     """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("e"), View(removals={B: E}, slots={slot: Slot(1, F)})))

@@ -202,7 +202,7 @@ def test_request_options_can_be_truncated_to_omit_the_retry_flag() -> None:
 @pytest.mark.parametrize(
     "failures", [None, 7, [7], [[1]], [[0, 1, 2, 3, "", 5]]], ids=lambda failures: repr(failures)
 )
-def test_malformed_failures_are_refused(failures: Any) -> None:
+def test_reply_with_a_malformed_list_of_failed_keys_is_refused(failures: Any) -> None:
     for fields in ([[b"c"], failures],):
         with pytest.raises(BadMessageError):
             from_fields(PutDone.KIND, fields)

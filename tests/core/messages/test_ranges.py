@@ -163,7 +163,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_incremental_key_sort_ignores_wakeups_during_the_pause_after_a_timer_tick(
+def test_background_key_sort_does_not_resume_before_its_pause_is_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -216,7 +216,7 @@ def test_linearizable_keys_are_listed_with_their_versions(
     assert reply.message.keys == [b"d", b"f"]
 
 
-def test_pending_range_request_is_still_answered_if_the_node_enables_linearizable_keys(
+def test_enabling_linearizable_keys_does_not_drop_a_pending_range_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -228,7 +228,9 @@ def test_pending_range_request_is_still_answered_if_the_node_enables_linearizabl
     assert reply_of(at.on_wake(NOW + 9)).keys == [b"a", b"a", b"b", b"b"]
 
 
-def test_range_of_linearizable_keys_is_flagged_incomplete_if_the_node_has_not_begun_paxos() -> None:
+def test_node_that_has_not_started_paxos_flags_its_list_of_linearizable_keys_as_incomplete() -> (
+    None
+):
     at = node()
     page = reply_of(ask(at, Range(b"", b"", 9, exact=True)))
     assert page.keys == [] and page.doubted == sorted(at.replica.owned)

@@ -54,7 +54,7 @@ def test_page_is_sent_only_after_its_registers_are_fsynced() -> None:
     assert reply_of([reply]).keys == [b"k"]
 
 
-def test_page_has_version_and_size_of_registers_but_no_values() -> None:
+def test_listing_of_linearizable_keys_has_versions_and_sizes_but_no_values() -> None:
     one = owner()
     rows = [(0, b"a", HELD), (0, b"b", DELETED), (0, b"c", PROMISED)]
     one.on_synced(one.registers.put(rows).position)
@@ -71,7 +71,9 @@ def test_key_listing_is_flagged_incomplete_if_the_node_may_have_lost_paxos_state
     assert not reply_of(page(owner(unsure=(0,)), None, Copy(0, b""))).complete
 
 
-def test_next_page_continues_after_the_last_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_of_linearizable_keys_starts_after_the_last_key_of_the_previous_page(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(exact_pages, "PAGE_KEYS", 2)
     one = owner()
     one.on_synced(one.registers.put([(0, key, HELD) for key in (b"c", b"a", b"b")]).position)

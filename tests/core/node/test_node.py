@@ -157,7 +157,7 @@ def test_fast_path_write_has_the_same_result_with_and_without_the_log_queue(
 
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
-def test_fast_path_reads_are_answered_at_once_only_if_no_write_awaits_logging(
+def test_fast_path_delays_read_replies_until_earlier_writes_are_logged(
     durability: str,
 ) -> None:
     at = node(durability)
@@ -170,7 +170,7 @@ def test_fast_path_reads_are_answered_at_once_only_if_no_write_awaits_logging(
     assert at.ready_replies(READ) == b"read "
 
 
-def test_fast_path_bypasses_the_log_queue_only_if_no_earlier_record_or_reply_is_pending() -> None:
+def test_fast_path_appends_directly_to_the_log_only_if_no_earlier_write_is_pending() -> None:
     assert node("synced").fast_log_record(mixed()) is None
     assert node().fast_log_record(READ) is None
     for at in (node("written"), node("memory")):

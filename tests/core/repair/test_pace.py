@@ -46,7 +46,7 @@ def test_lost_answer_pauses_background_work_for_a_bounded_time() -> None:
     assert waits <= MAX_PAUSE_S / 0.25
 
 
-def test_byte_rate_limit_applies_to_urgent_repair_too_and_does_not_accumulate_while_idle() -> None:
+def test_urgent_repair_obeys_the_byte_rate_limit_even_after_a_long_idle_period() -> None:
     limiter = RateLimiter(1000, 0.25)
     limiter.on_tick(0)
     limiter.on_tick(60_000)

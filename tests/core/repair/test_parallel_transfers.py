@@ -99,7 +99,7 @@ class Moving:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(16))
-def test_owner_has_every_acknowledged_write_after_transfers_and_faults(seed: int) -> None:
+def test_parallel_transfers_under_random_faults_lose_no_acknowledged_write(seed: int) -> None:
     at = Moving(seed)
     for _ in range(80):
         at.happen()

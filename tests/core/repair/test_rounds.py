@@ -72,7 +72,7 @@ def test_node_compares_merkle_trees_with_a_peer_soon_after_the_peer_is_reachable
     assert taken(of, 20_000) == []
 
 
-def test_merkle_comparison_begun_before_an_outage_is_repeated_after_it() -> None:
+def test_merkle_comparison_is_repeated_if_the_peer_became_unreachable_while_it_ran() -> None:
     of = rounds()
     of.on_tick(QUIET_MS, NOBODY)
     task = of.next()

@@ -135,7 +135,7 @@ def test_possibly_incomplete_partition_is_not_offered_to_its_target() -> None:
     assert send == Send(D, Offer(0, FIRST, 1))
 
 
-def test_node_replacing_a_dead_owner_refuses_writes_until_its_peers_know_of_the_change() -> None:
+def test_replacement_node_refuses_writes_until_the_other_owners_confirm_the_replacement() -> None:
     """An owner with an old view would still count the replaced node for the same slot."""
     end = View(removals={A: D})
     source = TransferSource(replica(D, known()), SETTINGS)
@@ -169,7 +169,7 @@ def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     assert not at.target.promised
 
 
-def test_incoming_transfer_is_cancelled_if_the_target_replaces_the_source_node() -> None:
+def test_transfer_is_cancelled_if_its_target_node_is_made_the_replacement_of_its_source() -> None:
     taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
@@ -199,7 +199,7 @@ def answer_of(question: Any) -> Any:
     return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
-def test_transfer_committed_during_a_ring_update_is_published_in_the_next_ring_update() -> None:
+def test_transfer_that_commits_while_a_ring_change_is_being_published_joins_the_next_one() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
     source = source_at(requested())
     asked = source.on_tick(1000, frozenset())
@@ -216,7 +216,7 @@ def test_transfer_committed_during_a_ring_update_is_published_in_the_next_ring_u
     assert source._replica.unconfirmed == {0} and source._completed == 1
 
 
-def test_node_refuses_writes_to_a_partition_whose_assigned_owner_is_not_yet_known() -> None:
+def test_node_refuses_writes_to_a_partition_assigned_to_a_node_that_it_has_not_heard_of() -> None:
     at = known().learn(View(slots={FIRST: Slot(1, node_id("z"))}))
     instead = at.ring.slots[FIRST]
     source = TransferSource(replica(instead, known()), SETTINGS)

@@ -87,7 +87,7 @@ def code_of(answer: Any) -> int | None:
 # Complete moves.
 
 
-def test_replica_moves_with_all_its_keys() -> None:
+def test_transfer_gives_the_target_all_keys_and_the_ownership_of_the_partition() -> None:
     at = world(20)
     at.run(10)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -100,7 +100,7 @@ def test_replica_moves_with_all_its_keys() -> None:
     assert at.nodes[A].source.is_idle and not at.nodes[A].source.closed
 
 
-def test_empty_partition_moves() -> None:
+def test_transfer_of_an_empty_partition_changes_its_owner() -> None:
     at = world(0)
     at.run(10)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -219,7 +219,7 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
-def test_transfer_is_not_throttled_unless_both_clients_and_other_transfers_are_active(
+def test_transfer_runs_at_full_speed_if_it_is_the_only_one_or_no_clients_are_active(
     others: int, asks: bool
 ) -> None:
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
@@ -264,7 +264,7 @@ def test_source_alternates_between_its_targets() -> None:
     assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
 
 
-def test_ring_of_1024_partitions_publishes_up_to_32_transfers_per_ring_change() -> None:
+def test_transfers_in_a_large_ring_are_published_in_batches_of_32() -> None:
     requests = {slot: transfer_request(B) for slot in range(50)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
     at.run(10)
@@ -378,7 +378,7 @@ def test_copied_partition_takes_writes_while_another_is_copied() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
 
 
-def test_copied_partition_with_many_new_writes_is_handed_over_before_other_transfers_end() -> None:
+def test_transfer_of_a_write_heavy_partition_commits_without_waiting_for_other_transfers() -> None:
     """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
     for number in range(2 * MAX_CHANGED_KEYS):

@@ -228,7 +228,7 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
     assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
 
 
-def test_former_owner_counts_a_partition_as_stray_until_its_data_has_been_transferred() -> None:
+def test_node_reports_a_partition_as_stray_if_it_lost_ownership_without_sending_the_data() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
     assert node.strays == 0
@@ -314,7 +314,7 @@ def test_node_keeps_keys_of_an_unowned_partition_while_it_is_the_transfer_target
     assert at.held(B) == {}
 
 
-def test_retried_put_has_an_unknown_outcome_after_its_partition_has_moved_away() -> None:
+def test_put_retried_at_the_former_owner_of_its_partition_has_an_unknown_outcome() -> None:
     """The put id is remembered, so the retry is not minted (rules known-outcomes, new-dots)."""
     at = World(ALONE, {})
     before = at.put(A, b"k")

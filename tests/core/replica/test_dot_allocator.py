@@ -80,7 +80,7 @@ def test_key_that_was_dropped_and_received_again_gets_a_new_writer_id() -> None:
     assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
 
-def test_node_takes_a_fresh_writer_id_if_a_causal_context_shows_its_id_to_be_outdated() -> None:
+def test_node_stops_using_a_writer_id_if_a_causal_context_contains_a_newer_one_of_its_own() -> None:
     """The node holds the key in key epoch 1, but a reader's context has a dot of key epoch 2."""
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state

@@ -90,7 +90,7 @@ def test_fully_rehashed_tree_keeps_no_old_digests() -> None:
     assert [tree.buckets(i) for i in range(BRANCHES)] == [alone.buckets(i) for i in range(BRANCHES)]
 
 
-def test_merkle_root_depends_on_a_value_but_is_unchanged_when_the_expired_value_is_purged() -> None:
+def test_purging_an_expired_value_does_not_change_the_merkle_root() -> None:
     expiring = state(version(dot("a", 1), b"v" * 50)._replace(expiry_ms=5))
     other = state(version(dot("a", 1), b"w" * 50)._replace(expiry_ms=5))
     purged = hide_expired(expiring, 10)

@@ -117,7 +117,7 @@ def test_durable_merge_waits_for_the_log_even_if_nothing_changes() -> None:
     assert reply == Reply("peer", Merged(), after=1, durable=True)
 
 
-def test_reply_to_a_replicated_write_does_not_wait_for_a_rolled_back_log_record() -> None:
+def test_replicated_write_is_still_acknowledged_after_an_earlier_log_append_failed() -> None:
     """Log position 2 was rolled back, so an answer that waited for it would never be sent."""
     node = replica()
     held = put(node, b"k", b"v")
@@ -285,7 +285,7 @@ def test_failed_append_undoes_hints_together_with_their_copies() -> None:
     assert node.hints.owners() == [] and not node.maps[FOREIGN]
 
 
-def test_failed_append_restores_the_hint_of_a_deleted_copy() -> None:
+def test_hinted_copy_and_its_hint_are_both_restored_if_logging_their_deletion_fails() -> None:
     """A restored copy without its hint could be deleted without confirmation by its owner."""
     node = replica()
     held = put(node, b"k", b"v", hint_for=B, partition=FOREIGN)

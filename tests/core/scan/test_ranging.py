@@ -98,7 +98,7 @@ def test_prefix_listing_finds_each_acknowledged_key_once_if_r_owners_answer(
     assert all(a < b for a, b in pairwise(found))
 
 
-def test_prefix_listing_counts_partitions_with_too_few_answers() -> None:
+def test_prefix_listing_reports_how_many_partitions_missed_the_read_quorum() -> None:
     """Two of five nodes are down, which leaves some partitions with a single owner."""
     away = NODES[:2]
     with_one = sum(len({*RING.owners(p)} - {*away}) < 2 for p in range(16))

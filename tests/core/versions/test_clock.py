@@ -18,7 +18,7 @@ def test_clock_covers_the_events_of_its_vector_and_its_extra_dots() -> None:
     assert [n for n in range(1, 6) if seen.covers(Dot(B, n))] == [2]
 
 
-def test_a_dot_that_closes_the_gap_moves_into_the_vector() -> None:
+def test_dots_are_folded_into_the_version_vector_once_they_are_contiguous() -> None:
     seen = clock({A: 2}, [Dot(A, 4), Dot(A, 5)])
     assert seen == Clock({A: 2}, frozenset({Dot(A, 4), Dot(A, 5)}))
     assert seen.with_dot(Dot(A, 3)) == Clock({A: 5})

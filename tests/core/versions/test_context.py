@@ -26,7 +26,7 @@ def test_context_token_of_another_key_cluster_or_secret_is_rejected() -> None:
     assert ContextKeys(CLUSTER, [NEW]).open(b"cart", token) is None
 
 
-def test_bytes_moved_from_clock_to_key_invalidate_the_token() -> None:
+def test_context_token_cannot_be_forged_by_shifting_the_boundary_between_key_and_clock() -> None:
     """The MAC covers the key's length, which fixes the boundary between key and clock."""
     token = KEYS.token(b"k", SEEN)
     moved = token[:CLOCK_AT] + SEEN[1:]

@@ -74,7 +74,7 @@ def test_overwriting_the_second_version_of_a_put_applied_twice_also_hides_the_fi
     assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
 
 
-def test_duplicate_of_an_overwritten_put_is_hidden_only_if_the_clock_records_the_put_id() -> None:
+def test_deduplication_marker_keeps_an_overwritten_put_from_reappearing_as_a_sibling() -> None:
     after = replaced_by(SECOND)
     assert marked_puts(decode(after).clock) == {STORED}
     assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
@@ -128,7 +128,7 @@ def test_clock_drops_the_oldest_deduplication_markers_except_those_of_stored_ver
     assert not any(one.startswith(b"0\x00") for one in kept), "the oldest mark is dropped"
 
 
-def test_put_id_without_a_plausible_timestamp_gets_the_oldest_deduplication_marker() -> None:
+def test_deduplication_treats_a_put_id_without_a_valid_timestamp_as_the_oldest() -> None:
     """Clients of older releases generate fully random put ids, without a timestamp."""
     assert mark_of(b"\xff" * 16, STORED).counter == 1 < mark_of(PUT, STORED).counter
 
@@ -198,7 +198,7 @@ def test_late_retry_does_not_bring_back_an_overwritten_value() -> None:
 
 
 @pytest.mark.parametrize("has_read", [True, False])
-def test_overwrite_at_a_fallback_replica_also_supersedes_an_owners_duplicate_of_the_put(
+def test_put_applied_twice_does_not_reappear_after_an_overwrite_at_a_fallback_replica(
     has_read,
 ) -> None:
     """No node ever holds both versions, because the stand-in delivers only the overwrite."""
@@ -221,7 +221,7 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_duplicate_of_a_put_stays_visible_if_its_clock_supersedes_the_write_after_the_put() -> None:
+def test_duplicate_put_is_not_hidden_if_it_has_itself_overwritten_a_later_value() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -233,7 +233,7 @@ def test_duplicate_of_a_put_stays_visible_if_its_clock_supersedes_the_write_afte
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_node_that_hides_a_duplicate_put_logs_the_new_state_then_replicates_it_once() -> None:
+def test_suppression_of_a_duplicate_put_is_logged_and_then_replicated_once() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))

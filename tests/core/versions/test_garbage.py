@@ -44,7 +44,7 @@ def test_key_is_garbage_once_all_its_versions_are_deleted_or_expired(
     assert dead_since_ms(held) == since_ms
 
 
-def test_key_counts_as_a_plain_value_only_with_one_live_version_one_writer_and_no_ttl() -> None:
+def test_is_plain_value_is_false_for_tombstones_ttls_siblings_and_multiple_writers() -> None:
     assert is_plain_value(state(VALUE))
     for other in (DELETED, EXPIRING, purged(EXPIRING)):
         assert not is_plain_value(state(other))
@@ -84,6 +84,6 @@ def test_removal_of_writers_keeps_versions_and_other_clock_entries(
     assert without_writers(encode(after), gone) == encode(after)
 
 
-def test_writer_stays_in_the_clock_while_the_metadata_of_its_expired_version_remains() -> None:
+def test_writer_of_an_expired_and_purged_version_is_not_pruned_from_the_clock() -> None:
     held = replace(decode(state(EXPIRING)), versions=(purged(EXPIRING),))
     assert held.versions[0].kind == Kind.PURGED and idle_writers(held) == ()

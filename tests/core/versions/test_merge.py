@@ -46,7 +46,7 @@ def test_concurrent_versions_stay_siblings() -> None:
     assert shown(both) == {dot("a", 1): b"v1", dot("b", 1): b"v2"}
 
 
-def test_version_that_one_side_saw_and_dropped_is_dropped_by_merge() -> None:
+def test_merge_drops_a_version_that_either_replica_has_already_superseded() -> None:
     """Example from dvvset.erl: {[{a,1,[]}],[]} and {[{a,2,[v2,v1]}],[]} give {[{a,2,[v2]}],[]}."""
     w = state(also_seen=[dot("a", 1)])
     z = state(version(dot("a", 1), b"v1"), version(dot("a", 2), b"v2"))
@@ -154,7 +154,9 @@ def _gone(before: State, after: State) -> list[tuple[bytes, bytes]]:
 
 @pytest.mark.extended
 @given(histories)
-def test_purging_commutes_with_merge(history: History) -> None:
+def test_purging_expired_values_before_or_after_a_merge_gives_the_same_digest(
+    history: History,
+) -> None:
     """Purging expired values before or after a merge gives the same digest."""
     for (a, _), (b, _) in product(history.states[-4:], repeat=2):
         gone = _purge(a)
@@ -178,7 +180,7 @@ def test_list_of_replaced_versions_has_every_version_that_a_merge_dropped(histor
         assert _ids(replaced(a, None)) == set(_put_ids(a).items())
 
 
-def test_replaced_returns_the_put_id_and_dot_of_a_keys_only_version_once_overwritten(
+def test_overwritten_version_is_reported_with_its_put_id_and_dot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     old = state(version(dot("a", 1), b"v1"))

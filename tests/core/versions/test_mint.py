@@ -146,7 +146,9 @@ def test_malformed_context_is_refused() -> None:
 
 
 @pytest.mark.parametrize("rounds", [50])
-def test_siblings_stay_bounded_with_a_reader_and_a_blind_writer(rounds: int) -> None:
+def test_siblings_stay_bounded_if_puts_with_and_without_a_causal_context_alternate(
+    rounds: int,
+) -> None:
     """With a single version vector for all siblings, each round would add a sibling."""
     held, mine = put(None, A1, CONCURRENT, b"0"), clock_of(put(None, A1, CONCURRENT, b"0"))
     for i in range(rounds):
@@ -241,7 +243,9 @@ def test_new_clock_covers_the_old_clock_the_context_and_the_new_dot(history: His
 
 @pytest.mark.extended
 @given(histories)
-def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
+def test_merging_only_the_deltas_of_all_puts_gives_the_same_result_as_merging_full_states(
+    history: History,
+) -> None:
     """This holds in any order, so a put can replicate its delta instead of the whole state."""
     states = [held for held, _ in history.states]
     deltas = [mint(*one).delta for one in history.mints]
@@ -251,7 +255,7 @@ def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
 
 @pytest.mark.extended
 @given(histories)
-def test_own_dot_returns_the_newest_version_vector_entry_of_a_node_incarnation(
+def test_latest_dot_of_each_node_incarnation_is_found_in_a_keys_clock(
     history: History,
 ) -> None:
     for held, _ in history.states[-4:]:

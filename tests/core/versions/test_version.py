@@ -52,7 +52,7 @@ def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_is_simple_is_false_if_a_keys_clock_is_ahead_of_its_only_version() -> None:
+def test_state_is_not_classed_as_simple_if_its_clock_is_ahead_of_its_only_version() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -77,12 +77,12 @@ def test_values_of_a_state_are_distinct_and_without_tombstones() -> None:
     assert values(decode(NOTHING)) == ()
 
 
-def test_a_put_id_is_found_in_the_state_that_carries_it() -> None:
+def test_dot_of_a_version_can_be_looked_up_by_its_put_id() -> None:
     assert dot_of(SIMPLE, b"value".ljust(16, b".")) == dot("a", 2)
     assert dot_of(SIMPLE, bytes(16)) is None
 
 
-def test_an_expired_value_is_hidden_at_its_time_and_keeps_its_dot() -> None:
+def test_value_is_hidden_from_its_expiry_time_on_but_stays_in_the_vector_clock() -> None:
     held = version(dot("a", 1), b"secret")._replace(put_id=bytes(16), expiry_ms=5_000)
     assert not is_expired(held, 4_999)
     assert is_expired(held, 5_000)

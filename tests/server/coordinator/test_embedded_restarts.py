@@ -51,7 +51,7 @@ async def channel_with(cluster, view):
 
 
 @pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])
-def test_cluster_lookup_that_finds_no_node_does_not_delay_the_clients_reconnection(
+def test_client_reconnects_to_restarted_nodes_even_if_its_address_lookup_found_none(
     tmp_path, nodes_return
 ):
     async def scenario():

@@ -132,7 +132,7 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
-def test_overwrites_never_fill_a_small_disk(
+def test_log_is_compacted_before_repeated_overwrites_fill_a_small_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float
 ) -> None:
     """Old log segments are deleted before the disk gets too full for a snapshot."""

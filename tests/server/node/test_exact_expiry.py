@@ -263,7 +263,7 @@ def test_failing_garbage_collection_backs_off(tmp_path: Path, monkeypatch, sent)
     run(scenario())
 
 
-def test_paxos_register_without_a_value_is_collected_but_its_promise_still_holds(
+def test_paxos_promise_is_kept_after_its_empty_register_is_garbage_collected(
     tmp_path: Path,
 ) -> None:
     async def scenario() -> None:

@@ -56,7 +56,7 @@ def test_all_nodes_suspect_a_hung_node_until_it_resumes(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_status_reply_yields_a_peer_address_only_if_it_is_valid_and_from_a_storage_node() -> None:
+def test_peer_address_is_taken_only_from_the_valid_status_reply_of_a_storage_node() -> None:
     status = {"role": "node", "address": "127.0.0.1:7"}
     assert _node_at([json.dumps(status)]) == "127.0.0.1:7"
     for other in (

@@ -106,7 +106,7 @@ def test_snapshot_contains_the_hints_of_its_keys(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_snapshot_slice_is_bounded_in_bytes() -> None:
+def test_snapshot_copies_a_bounded_number_of_bytes_per_step() -> None:
     settings = Settings(partitions=2)
     large = snapshots.SLICE_BYTES // 4
     maps: list[dict[bytes, bytes]] = [{}, {b"%d" % i: bytes(large) for i in range(64)}]

@@ -74,7 +74,7 @@ def test_records_given_in_one_loop_iteration_are_written_together() -> None:
     run(scenario())
 
 
-def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
+def test_small_log_records_are_written_inline_unless_the_writer_thread_is_busy() -> None:
     async def scenario() -> None:
         log = Log()
         log.give("S1")

@@ -228,7 +228,7 @@ def test_checker_reports_a_retried_put_that_one_node_applied_twice(sound: Histor
     assert "retry" in [violation.rule for violation in damaged.violations]
 
 
-def test_checker_reports_an_old_version_that_survives_a_put_without_a_causal_context(
+def test_checker_reports_a_blind_put_that_fails_to_overwrite_an_existing_version(
     sound: History,
 ) -> None:
     damaged = copy.deepcopy(sound)
@@ -292,14 +292,18 @@ def test_checker_excuses_a_lost_write_if_a_fault_destroyed_its_last_copy(sound: 
     assert "nothing_lost" not in complaints(changed)
 
 
-def test_checker_does_not_excuse_a_lost_write_that_a_replica_still_held(sound: History) -> None:
+def test_checker_reports_data_loss_if_a_write_survived_a_fault_but_vanished_later(
+    sound: History,
+) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, 10**9, (next(iter(changed.finals[key_of(changed)].values())),))
     every_copy_vanishes(changed)
     assert "nothing_lost" in complaints(changed)
 
 
-def test_checker_stops_excusing_a_lost_write_once_a_node_logs_it_again(sound: History) -> None:
+def test_checker_reports_data_loss_if_a_write_was_restored_after_a_fault_and_then_vanished(
+    sound: History,
+) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, at=10**9)
     state = next(iter(changed.finals[key_of(changed)].values()))
@@ -327,7 +331,7 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_checker_counts_a_garbage_collected_write_as_lost_only_if_its_successor_is_lost(
+def test_checker_counts_a_garbage_collected_write_as_lost_only_if_its_overwrite_is_lost_too(
     collected, destroyed, left, lost
 ) -> None:
     def state(writers):

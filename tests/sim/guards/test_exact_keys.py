@@ -157,7 +157,7 @@ def test_history_is_not_linearizable_if_a_safeguard_is_removed(guard: Guard, fir
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(5))
-def test_concurrent_removal_of_a_key_does_not_block_writes(seed: int) -> None:
+def test_writes_proceed_while_all_owners_race_to_remove_the_same_tombstone(seed: int) -> None:
     """With skewed clocks, all owners consider a tombstone old enough to remove at once."""
     world = replace(
         HOT,

@@ -126,7 +126,7 @@ def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
         assert run.ray.removals == {run.cluster.node("n3").id: run.cluster.node("n4").id}
 
 
-def test_node_is_replaced_without_a_spare_machine_if_the_leaders_machine_is_cut_off():
+def test_node_on_the_leaders_isolated_machine_is_replaced_even_without_a_spare_machine():
     with started() as run:
         assert run.ray.journal.leader == "c1"
         run.after(1, lambda: run.ray.split(["m1"]))
@@ -330,7 +330,7 @@ def test_replacing_two_replicas_of_a_partition_blocks_its_linearizable_keys(monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_check_before_node_replacement_saves_writes_held_only_by_two_cut_off_machines(
+def test_safety_check_prevents_a_node_replacement_that_would_lose_the_only_copies_of_writes(
     is_removed, monkeypatch
 ):
     if is_removed:

@@ -147,7 +147,7 @@ def test_world_readable_key_in_a_kubernetes_secret_is_accepted(folder: Path) -> 
     assert certificates.now().ends and certificates.advice(0) == []
 
 
-def test_certificate_problem_ends_when_the_missing_file_returns(folder: Path) -> None:
+def test_certificate_error_clears_when_the_missing_key_file_is_restored(folder: Path) -> None:
     certificates = Certificates(str(folder))
     moved = (folder / "tls.key").rename(folder / "away")
     certificates.now()

@@ -62,7 +62,7 @@ def test_native_cipher_is_not_used_on_an_untested_python(monkeypatch):
 
 
 @needs_native
-def test_native_cipher_refuses_other_objects_and_another_openssl():
+def test_native_cipher_refuses_unsupported_ssl_objects_and_a_mismatched_openssl_version():
     context = ssl.create_default_context()
     with socket.socket() as plain:
         on_a_socket = context._wrap_socket(plain, False, HERE)
@@ -98,7 +98,7 @@ def test_cipher_processes_no_more_data_after_a_damaged_tls_record(sides):
     assert near.cipher.problem == problem
 
 
-def test_close_notify_ends_the_input_without_a_problem(sides):
+def test_tls_close_notify_ends_decryption_without_an_error(sides):
     near, far = sides
     assert near.cipher.decrypt(far.cipher.encrypt(b"last") + far.close_notify() + b"x") == b"last"
     assert near.cipher.is_ended and near.cipher.problem is None
@@ -169,7 +169,7 @@ def test_transport_exchanges_data_and_close_notify_with_a_strict_peer(
         assert recorder.lost == [None]
 
 
-def test_start_raises_the_error_of_a_protocol_that_refuses_the_connection(on_net, folder):
+def test_starting_a_tls_transport_propagates_an_exception_from_connection_made(on_net, folder):
     loaded = load_certificates(str(folder)).now()
 
     class Refusing(Recorder):

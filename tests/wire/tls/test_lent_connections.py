@@ -77,7 +77,7 @@ class TestInlineServing:
 
         run(scenario())
 
-    def test_contexts_siblings_and_large_values_are_served_in_c(self, tmp_path):
+    def test_c_fast_path_handles_causal_contexts_siblings_and_large_values_over_tls(self, tmp_path):
         async def scenario():
             async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
                 client = await cluster.connect(w=3, r=3)
@@ -242,7 +242,7 @@ class TestCallerThreads:
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
-    def test_socket_is_not_lent_to_other_threads_if_tls_runs_in_python(self, folder):
+    def test_calling_thread_never_uses_the_socket_directly_without_native_tls(self, folder):
         setup = direct.Setup(1000, str(folder))
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
@@ -251,7 +251,7 @@ class TestPythonCipher:
         finally:
             setup.close()
 
-    def test_only_the_event_loop_coordinates_requests_if_tls_runs_in_python(
+    def test_calling_thread_leaves_its_requests_to_the_event_loop_without_native_tls(
         self, tmp_path, encrypted, monkeypatch
     ):
         monkeypatch.setattr(caller_io, "wait", lambda condition: None)

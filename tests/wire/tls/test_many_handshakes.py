@@ -110,7 +110,7 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
         assert not listener.strangers and listener.counts["refused"] == 1
 
 
-def test_connect_timeout_raises_busy_error_if_extended_and_unreachable_error_otherwise(
+def test_silent_server_is_reported_as_busy_only_if_the_connect_timeout_was_extended(
     on_net: Any,
 ) -> None:
     @on_net
@@ -130,7 +130,7 @@ def test_connect_timeout_raises_busy_error_if_extended_and_unreachable_error_oth
         assert not isinstance(caught.value, BusyError)
 
 
-def test_handshake_timeout_doubles_after_busy_errors_up_to_a_limit(
+def test_handshake_timeout_doubles_up_to_a_limit_while_the_server_is_too_slow(
     on_net: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a cluster on a very slow machine would retry its handshakes forever."""
