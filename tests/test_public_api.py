@@ -66,7 +66,7 @@ def test_sync_and_async_clients_have_same_signatures() -> None:
     assert awaited == theirs.keys() - {"with_options", "keys", "scan"} - shared_values
 
 
-def test_internal_methods_keep_their_old_names_but_are_not_listed() -> None:
+def test_private_client_methods_keep_their_old_public_aliases_hidden_from_dir() -> None:
     steps = {"begin_update", "write_back", "more_keys", "more_rows"}
     old = {Client: {"ask"}, AsyncClient: {"ask", "share", *steps}, dynamo_ray.AsyncExactKeys: steps}
     for kind, names in old.items():

@@ -103,7 +103,7 @@ def test_leader_that_is_deposed_while_it_polls_changes_nothing():
     assert calls == ["look"]
 
 
-def test_failed_node_change_is_reported_once_and_status_shows_a_stuck_leader(monkeypatch, caplog):
+def test_failing_automatic_node_change_is_logged_once_and_shown_in_the_status(monkeypatch, caplog):
     def refuse(*_):
         raise BadRequestError("its release is too old")
 
@@ -222,7 +222,7 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_is_picked_only_to_replace_the_node_it_hosted(monkeypatch):
+def test_host_with_an_unmounted_disk_is_eligible_only_when_its_own_node_is_replaced(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
     replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]
@@ -232,7 +232,7 @@ def test_host_with_an_unmounted_disk_is_picked_only_to_replace_the_node_it_hoste
 
 
 @pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
-def test_host_with_a_reused_name_gets_a_node_only_if_the_namesakes_disk_is_elsewhere(
+def test_host_with_a_duplicate_hostname_gets_a_node_only_if_it_is_a_different_machine(
     monkeypatch, address, is_used
 ):
     ray = SpreadRay(monkeypatch)
@@ -243,7 +243,9 @@ def test_host_with_a_reused_name_gets_a_node_only_if_the_namesakes_disk_is_elsew
 
 
 @pytest.mark.parametrize(("pause_s", "is_learned"), [(1, True), (following.PUBLISH_S, False)])
-def test_nodes_ignore_the_view_of_a_leader_that_was_paused(monkeypatch, pause_s, is_learned):
+def test_node_ignores_a_membership_view_that_the_leader_sends_after_a_long_pause(
+    monkeypatch, pause_s, is_learned
+):
     model, learned = Model(), list[Any]()
     node = SimpleNamespace(describe=lambda: {"state": "up"}, learn=learned.append)
     node.__ray_call__ = SimpleNamespace(remote=lambda act, *args: act(node, *args))

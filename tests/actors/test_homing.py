@@ -93,7 +93,7 @@ def test_node_is_recreated_only_if_unresponsive_and_its_disk_is_on_another_ray_n
     assert fake.due() == []
 
 
-def test_each_node_gets_a_coordinator_unless_their_number_is_fixed(
+def test_coordinator_pool_is_resized_to_one_per_node_unless_the_pool_size_is_fixed(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes: list[Any] = []
@@ -108,7 +108,7 @@ def test_each_node_gets_a_coordinator_unless_their_number_is_fixed(
     assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]
 
 
-def test_coordinator_on_an_unknown_machine_is_moved_only_if_the_cluster_uses_spread(
+def test_coordinator_outside_the_storage_machines_is_moved_only_with_the_spread_option(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.on["c3"] = ""

@@ -181,7 +181,9 @@ def test_invalid_settings_are_refused(ray_here: Any, tmp_path: Path) -> None:
     assert not (tmp_path / "never").exists()
 
 
-def test_node_killed_at_each_start_pauses_before_next_start(cluster: dynamo_ray.Cluster) -> None:
+def test_node_that_is_repeatedly_killed_at_startup_backs_off_before_restarting(
+    cluster: dynamo_ray.Cluster,
+) -> None:
     """A node that is repeatedly killed at startup, as by the OOM killer, delays its next start."""
     import ray
 

@@ -147,7 +147,7 @@ print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_added_node_appears_in_repr_and_restarts_without_the_jobs_runtime_env(run: Run) -> None:
+def test_node_added_by_a_ray_job_restarts_without_the_runtime_env_of_that_job(run: Run) -> None:
     output = run(JOB)
     assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
     assert "members will need" not in output

@@ -137,7 +137,7 @@ def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_machine_listed_twice_by_ray_stays_placeable_if_neither_entry_responds(
+def test_placement_excludes_neither_ray_node_of_a_machine_if_both_are_unresponsive(
     play: Any,
 ) -> None:
     play({OLD, NEW})
@@ -145,7 +145,7 @@ def test_machine_listed_twice_by_ray_stays_placeable_if_neither_entry_responds(
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_placed_actor_requests_minimal_memory(play: Any) -> None:
+def test_actor_assigned_to_a_machine_requests_one_byte_of_memory_from_ray(play: Any) -> None:
     """Actors request one byte of memory.
 
     An actor that requests no resources may never start while a machine is powered off.

@@ -94,7 +94,9 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
 
 
 @pytest.mark.ray
-def test_without_its_machine_a_node_waits_but_a_coordinator_runs_elsewhere(probe, monkeypatch):
+def test_node_stays_pinned_to_a_missing_machine_but_a_coordinator_starts_on_another(
+    probe, monkeypatch
+):
     here, gone = ray.get_runtime_context().get_node_id(), ray.NodeID.from_random().hex()
     machines = [Machine(one, "", "", ray_nodes=(one,)) for one in (gone, here)]
     monkeypatch.setattr(placement, "_found", {"data": (machines, [])})

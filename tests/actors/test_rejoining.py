@@ -67,7 +67,7 @@ ROUNDS = {
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
-def test_restarted_node_relays_membership_views_until_gossip_can_take_over(
+def test_restarted_node_sends_the_merged_membership_view_to_all_live_members(
     monkeypatch, rounds
 ) -> None:
     names, sent = list(rounds[0]), []

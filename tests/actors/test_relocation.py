@@ -88,7 +88,7 @@ def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> No
 
 
 @pytest.mark.parametrize(("me", "lost"), [("c3", [LOST]), ("c1", [LOST]), ("c2", [])])
-def test_only_one_coordinator_moves_members_of_lost_machine(
+def test_coordinator_relocates_no_members_unless_it_is_responsible_for_a_lost_machine(
     fake: FakeRay, me: str, lost: list[str]
 ) -> None:
     relocation.relocate("carts", me, lost)
@@ -123,7 +123,7 @@ def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
     assert NODE > COORDINATOR
 
 
-def test_relocation_kills_no_actor_while_no_node_reports_its_data_directory(
+def test_relocation_does_nothing_while_the_data_directory_of_the_cluster_is_unknown(
     fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place, _ = fake.survey("carts")

@@ -9,7 +9,7 @@ from dynamo_ray.errors import ClusterExistsError, UnavailableError
 
 
 @pytest.mark.ray
-def test_error_on_a_machine_is_not_reported_as_a_silent_machine(
+def test_exception_in_a_remote_task_is_reported_with_its_cause_instead_of_as_a_timeout(
     ray_here: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(error: Exception) -> None:

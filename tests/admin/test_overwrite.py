@@ -492,7 +492,7 @@ def test_deduplication_set_is_restored_as_a_whole(
     run_scenario(scenario)
 
 
-def test_root_key_of_a_deduplication_set_is_restored_after_all_its_data(
+def test_restore_writes_the_id_of_a_deduplication_set_after_the_data_of_the_set(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []

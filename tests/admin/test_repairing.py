@@ -186,7 +186,7 @@ def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("partition", [8, 9])
-def test_repair_of_invalid_partition_reports_all_nodes_as_silent(
+def test_repair_of_an_invalid_partition_gets_no_result_from_any_node(
     tmp_path: Path, partition: int
 ) -> None:
     async def scenario() -> None:

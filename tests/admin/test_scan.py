@@ -60,7 +60,7 @@ def test_partition_read_returns_the_states_that_nodes_hold(
     run(scenario())
 
 
-def test_partition_read_includes_hints_and_fails_with_w_nodes_down(tmp_path: Path) -> None:
+def test_partition_scan_tolerates_one_dead_replica_but_fails_with_two(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=ONE) as cluster:
             client = await cluster.connect()

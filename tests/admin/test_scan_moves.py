@@ -224,7 +224,7 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
     run(scenario())
 
 
-def test_replica_with_an_outdated_ring_does_not_count_toward_the_scan_quorum(
+def test_replica_with_a_stale_view_of_the_ring_is_excluded_from_the_scan_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.scan.retries.TRIES", 3)

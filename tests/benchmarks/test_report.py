@@ -65,7 +65,7 @@ class TestFigure:
         rounds = [flat(2.0, 10), flat(8.0, 10), flat(10.0, 10)]
         assert report.figure(rounds, baseline, "p50_ms").ratio == pytest.approx(2.0)
 
-    def test_short_rounds_are_pooled_for_percentile(self) -> None:
+    def test_percentile_is_computed_over_all_rounds_if_each_round_has_too_few_samples(self) -> None:
         found = report.figure([flat(4.0, 60)] * 2, [flat(2.0, 1000)] * 2, "p99_ms")
         assert (found.value, found.pooled) == (4.0, True)
         assert found.ratio == pytest.approx(2.0)
@@ -205,7 +205,7 @@ class TestRounds:
         assert 2 <= len(latencies) <= 12
         assert elapsed >= 0.05
 
-    def test_a_second_pass_over_the_keys_puts_other_values(self) -> None:
+    def test_put_workload_writes_different_values_on_its_second_pass_over_the_keys(self) -> None:
         twin = Twin("a")
         put = workloads.call_of(twin, "put", self.space)
 

@@ -113,7 +113,9 @@ def test_bulk_write_reports_permanently_failed_items_without_retrying_them(
     assert write_items(client, Item(b"k", b"v")).refused == 1
 
 
-def test_all_refusals_are_counted_but_only_some_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_write_counts_all_rejected_items_but_keeps_details_of_only_a_few(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(bulk_write, "MAX_REFUSALS", 3)
     tally = write_items(Recording(), *(Refusal(str(i), "no") for i in range(10)))
     assert (tally.refused, len(tally.refusals)) == (10, 3)

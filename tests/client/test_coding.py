@@ -107,7 +107,9 @@ async def test_undecodable_value_is_reported_with_its_key_and_not_updated(client
 
 
 @with_both_clients("plain", "exact")
-async def test_update_that_forgets_to_return_deletes_nothing(client, raw, key):
+async def test_update_raises_and_keeps_the_value_if_its_function_mutates_it_and_returns_none(
+    client, raw, key
+):
     await client.put(key, ["milk"])
     with pytest.raises(WrongTypeError, match="returned None"):
         await client.update(key, lambda items: items.append("tea"))
@@ -134,7 +136,9 @@ async def test_siblings_and_resolvers_have_decoded_values(client, raw, key):
 
 
 @with_both_clients()
-async def test_siblings_in_a_conflict_error_work_as_bytes_and_in_resolvers(client, raw, key):
+async def test_siblings_from_a_conflict_error_can_be_passed_to_put_and_to_resolvers(
+    client, raw, key
+):
     for value in (b"a", b"b"):
         await raw.put(key, value, CONCURRENT, w=3)
     found = await raw.get(key)

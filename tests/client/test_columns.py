@@ -95,7 +95,7 @@ def test_put_ids_are_unique(monkeypatch: pytest.MonkeyPatch, is_native: bool) ->
 
 
 @native
-def test_put_ids_differ_after_counter_overflow() -> None:
+def test_counter_in_put_ids_wraps_around_to_zero() -> None:
     ids = module().put_ids(b"s" * 12 + b"\xff\xff\xff\xfe", 4)
     assert [one[12:].hex() for one in ids] == ["fffffffe", "ffffffff", "00000000", "00000001"]
     for seed, count in ((b"short", 1), (bytes(16), -1)):

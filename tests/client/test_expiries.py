@@ -96,7 +96,7 @@ def test_update_keeps_expiry_with_members_of_earlier_release(
 @pytest.mark.parametrize(
     ("now_ms", "left"), [(2000, 9000), (10_999, 1), (11_000, 10_000), (900, 10_000), (0, 10_000)]
 )
-def test_remaining_ttl_is_not_shortened_by_an_implausible_current_time(
+def test_remaining_ttl_calculation_ignores_an_implausible_clock_reading(
     now_ms: int, left: int
 ) -> None:
     dot = Dot(b"w" * 30, 1)

@@ -171,7 +171,7 @@ def test_put_many_reads_a_mapping_through_its_items_method(client):
     assert client.get(key).value == b"VALUE"
 
 
-def test_shared_dict_update_keeps_the_same_value_of_a_multidict_key_as_builtin_dict(client):
+def test_shared_dict_update_handles_duplicate_keys_like_the_builtin_dict(client):
     headers, fields = message_from_string("a: first\na: last\n"), client.shared_dict(fresh())
     fields.update(headers)
     assert fields.read() == dict(headers) == {"a": "first"}
@@ -204,7 +204,7 @@ def test_shared_set_and_dict_refuse_an_endless_iterator_at_their_item_limit(clie
         client.shared_dict("d").update(endless(lambda n: (str(n), n)))
 
 
-def test_comparison_with_an_endless_iterator_stops_early(client):
+def test_isdisjoint_stops_reading_an_endless_iterator_at_the_first_common_item(client):
     items, numbers = client.shared_set(fresh()), count()
     items.add(3)
     assert not items.isdisjoint(range(HUGE)) and not items.isdisjoint(numbers)

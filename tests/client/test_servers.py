@@ -55,7 +55,7 @@ def test_client_works_after_a_fork_at_any_moment(run, program):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the processor time of a thread")
-def test_client_works_after_a_fork_without_hooks(run):
+def test_client_works_after_a_fork_that_bypasses_python_fork_hooks(run):
     run("forks_without_hooks", "none", "")
 
 

@@ -369,7 +369,7 @@ def test_embedded_coordinator_needs_no_connection_to_ray(
         assert client.get(key).value == b"x"
 
 
-def test_local_cluster_unknown_to_connected_ray_is_found(
+def test_connect_uses_the_saved_profile_if_the_current_ray_does_not_know_the_cluster(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`dynamo-ray start` starts its own Ray cluster, and a program may be connected to another."""
@@ -384,7 +384,7 @@ def test_local_cluster_unknown_to_connected_ray_is_found(
         assert client.get(fresh()).value is None
 
 
-def test_cluster_saved_for_another_ray_is_ignored_if_ray_address_is_set(
+def test_saved_profile_is_ignored_if_ray_address_points_to_a_different_ray_cluster(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
     save_profile(Profile("carts", "", cluster.address, token, "", "127.0.0.1:6379"))
@@ -393,7 +393,9 @@ def test_cluster_saved_for_another_ray_is_ignored_if_ray_address_is_set(
     assert ray_elsewhere.asked == 1
 
 
-def test_error_of_ray_lookup_is_raised(ray_elsewhere: RayElsewhere) -> None:
+def test_connect_by_name_propagates_errors_from_the_cluster_lookup_in_ray(
+    ray_elsewhere: RayElsewhere,
+) -> None:
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="in that Ray"):
         connect("carts")
     ray_elsewhere.problem = dynamo_ray.AuthenticationError("not with this token")

@@ -265,7 +265,7 @@ def test_invalid_write_options_are_refused_before_dataset_runs(
         Dataset({"key": object, "value": pa.null()}),
     ],
 )
-def test_dataset_check_accepts_columns_that_may_hold_valid_keys_and_values(dataset: Any) -> None:
+def test_dataset_schema_check_accepts_supported_key_and_value_column_types(dataset: Any) -> None:
     check_dataset(dataset, ("key", "value"), is_coded=False)
 
 

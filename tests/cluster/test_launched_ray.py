@@ -62,7 +62,7 @@ def test_ray_instance_is_shut_down_once_and_only_after_its_cluster_has_stopped(
     assert left is not None and (left.ray, left.token) == ({}, "")
 
 
-def test_leftover_ray_is_kept_for_other_running_cluster(
+def test_ray_instance_of_a_stopped_cluster_keeps_running_if_another_cluster_uses_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended: list[object] = []

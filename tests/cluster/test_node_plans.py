@@ -37,14 +37,14 @@ def test_new_node_gets_next_free_name_or_given_one() -> None:
     assert name_for("cellar", PLACEMENT, ["n1"]) == "cellar"
 
 
-def test_name_of_former_node_is_not_reused() -> None:
+def test_name_of_a_removed_node_is_not_reused_while_its_directory_exists() -> None:
     assert name_for(None, PLACEMENT, ["n12", "n", "nx", "lost+found"]) == "n13"
     assert name_for(None, without("n5"), []) == "n6"
     with pytest.raises(BadRequestError, match="'n6' exists already"):
         name_for("n6", PLACEMENT, ["n5", "n6"])
 
 
-def test_name_of_initial_node_is_refused_while_its_directory_exists() -> None:
+def test_name_of_a_removed_initial_node_can_be_reused_once_its_directory_is_gone() -> None:
     with pytest.raises(BadRequestError, match="'n5' exists already"):
         name_for("n5", without("n5"), ["n5"])
     assert name_for("n5", without("n5"), []) == "n5"

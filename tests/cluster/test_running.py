@@ -45,7 +45,7 @@ def closed_address() -> str:
         return f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_only_running_cluster_is_default(open_address: str) -> None:
+def test_sole_running_cluster_is_the_default_despite_a_stale_profile(open_address: str) -> None:
     """A stale profile, left by a program that exited without `stop`, is ignored."""
     save_profile(Profile("ended", "", [closed_address()], "drc1.x"))
     save_profile(Profile("carts", "", [closed_address(), open_address], "drc1.x"))

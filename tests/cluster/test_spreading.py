@@ -58,7 +58,7 @@ def test_default_number_of_partitions_grows_with_the_cluster(
     assert arguments(machines, nodes, partitions=400).config("c").settings.partitions == 400
 
 
-def test_default_partitions_stay_within_limit_of_native_log_encoder() -> None:
+def test_largest_default_partition_count_equals_the_limit_in_the_c_log_encoder() -> None:
     source = (Path(directory.__file__).parents[1] / "native/log/records.c").read_text()
     assert f"MAX_PARTITIONS = {partitions_for(10_000, 256, 10_000)} " in source
 
@@ -69,7 +69,7 @@ def test_256_nodes_have_nearly_equal_shares() -> None:
     assert max(Counter(slots).values()) <= 1.1 * len(slots) / 256
 
 
-def test_each_node_has_a_coordinator_only_on_several_machines() -> None:
+def test_default_is_one_coordinator_per_node_only_in_a_multi_machine_cluster() -> None:
     nodes = arguments(100).config("c").members
     assert default_pool(nodes[1:]) == {f"c{i}": f"m{i}" for i in range(2, 101)}
     named = [replace(nodes[0], name="big"), replace(nodes[1], name="n0")]
@@ -85,7 +85,9 @@ def test_user_is_told_if_all_replicas_share_one_machine() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "ending"), [(3, "in 'b' and in 'c'"), (4, "in 'c'"), (5, "")])
-def test_adding_a_node_lists_the_smaller_zones_that_also_need_one(nodes: int, ending: str) -> None:
+def test_plan_to_add_a_node_suggests_adding_nodes_to_the_smaller_zones_too(
+    nodes: int, ending: str
+) -> None:
     ring = arguments(nodes, partitions=16).config("c").ring()
     new = node_plans.new_member("new", "abc"[nodes % 3], machine="new")
     notice = node_plans.zone_notice(node_plans.add_planner(new)(ring, {}))
@@ -111,7 +113,7 @@ def test_ray_head_holds_data_only_if_there_are_fewer_workers_than_replicas() -> 
     assert [one.id for one in disks_to_name(nodes, 3)] == ["head", "b", "c"]
 
 
-def test_ray_nodes_on_one_disk_are_one_machine(tmp_path: Path) -> None:
+def test_ray_nodes_that_share_a_data_disk_count_as_one_machine(tmp_path: Path) -> None:
     nodes = [RayNode(one, {}, one, False, disk_names.inspect(tmp_path, one)) for one in "ab"]
     [machine], problems = machines_on_disks(nodes)
     assert machine.ray_nodes == ("a", "b") and not problems

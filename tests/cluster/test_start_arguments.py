@@ -144,7 +144,7 @@ def test_default_replicas_and_quorums_fit_node_count(
     assert (has.n, has.r, has.w) == copies
 
 
-def test_more_nodes_than_partition_replicas_are_refused() -> None:
+def test_start_rejects_a_node_count_above_the_total_number_of_partition_replicas() -> None:
     """A huge node count is refused before it can exhaust memory."""
     with pytest.raises(
         dynamo_ray.SettingsError, match="nodes is 1,000,000,000, but there are only"

@@ -145,7 +145,7 @@ async def test_combined_write_is_cancelled_only_when_all_its_callers_are_cancell
 
 
 @on_cluster()
-async def test_batched_change_times_out_separately_and_says_whether_it_may_be_applied(
+async def test_each_change_in_a_batch_has_its_own_timeout_and_maybe_applied_flag(
     cluster, client, monkeypatch
 ):
     delay(monkeypatch, "put", 1)  # so the first change ends after 2 s, and the batch after 4 s
@@ -235,7 +235,7 @@ async def test_queued_changes_do_not_time_out_while_other_requests_are_answered(
 
 
 @on_cluster()
-async def test_waiting_change_survives_a_blocked_event_loop(cluster, client):
+async def test_blocked_event_loop_does_not_make_a_queued_set_add_time_out(cluster, client):
     await client.put("warm", b"")
     tasks = await started(*map(client.shared_set("cart").add, range(2)))
     rest(client.timeout_s + 0.2)

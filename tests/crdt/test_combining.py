@@ -55,7 +55,7 @@ def discard(item):
 
 @pytest.mark.extended
 @given(st.lists(EDITS, max_size=5), st.lists(EDITS, max_size=8))
-def test_combined_edit_has_the_effect_and_results_of_its_parts_in_order(before, edits):
+def test_combining_edits_is_equivalent_to_applying_them_in_order(before, edits):
     held = set()
     for edit in before:
         make(edit, held)
@@ -98,7 +98,7 @@ def test_queued_set_addition_waits_only_for_earlier_removals_of_the_same_item():
     assert schedule.finish(removals) == []
 
 
-def test_change_above_the_size_limit_is_a_batch_of_its_own():
+def test_oversized_change_is_not_batched_with_other_changes():
     schedule = Schedule(max_bytes=10)
     changes = [add(at, size=size) for at, size in enumerate([1, 5, 5, 11, 1])]
     for change in changes:
@@ -150,7 +150,7 @@ def test_cancelling_a_queued_change_does_not_rehash_the_items_of_other_queued_ch
 
 
 @pytest.mark.parametrize("order", [list, reversed])
-def test_addition_waits_for_the_removals_of_each_of_its_items(order):
+def test_adding_several_set_items_waits_for_all_pending_removals_of_those_items(order):
     schedule = Schedule(max_bytes=100)
     removals = [Change(discard(item).edit, options=item) for item in range(5)]
     addition = Change(entries.add_items(range(5), None))

@@ -50,11 +50,11 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_crdt_ids_use_the_dot_of_their_put_not_a_dot_that_marks_a_duplicate_put(written, dot):
+def test_id_reservation_ignores_dots_that_only_mark_a_duplicate_put(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_set_add_requests_a_new_dot_if_its_retried_request_for_one_returns_none(copies):
+def test_set_add_reserves_a_new_id_if_compaction_erased_its_first_reservation(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -68,9 +68,7 @@ def test_set_add_requests_a_new_dot_if_its_retried_request_for_one_returns_none(
 
 
 @pytest.mark.parametrize("seen", [0, 1], ids=["first version read", "second version read"])
-def test_removed_item_stays_removed_although_two_nodes_applied_its_addition(
-    copies, either_way, seen
-):
+def test_set_item_stays_removed_even_if_its_add_request_was_applied_twice(copies, either_way, seen):
     call = Call(copies.set.add("milk"))
     while call.request is not None:
         put = copies.step(call, 0)
@@ -104,7 +102,7 @@ def test_set_add_survives_a_compaction_between_getting_its_dot_and_writing_its_i
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_set_add_survives_compaction_on_a_replica_that_gave_it_a_second_dot(
+def test_added_set_item_survives_compaction_even_if_its_id_reservation_was_applied_twice(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -144,7 +142,7 @@ def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies
     assert len(part.seen) == 1
 
 
-def test_ids_of_abandoned_additions_are_kept_until_their_writer_leaves_the_vector_clock(copies):
+def test_ids_reserved_by_unfinished_set_adds_are_kept_until_vector_clock_pruning(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -202,9 +200,7 @@ def test_compaction_keeps_a_writer_id_that_is_still_in_the_vector_clock(copies):
     assert sorted(copies.value(2).parts) == writers[1:]
 
 
-def test_removed_item_stays_removed_although_its_writer_was_pruned_from_the_vector_clock(
-    copies, either_way
-):
+def test_vector_clock_pruning_does_not_resurrect_a_removed_set_item(copies, either_way):
     writer = pruned_with_an_item(copies)
     compact_at(copies, 1)
     copies.run(copies.set.discard("milk"))
@@ -219,7 +215,7 @@ def test_removed_item_stays_removed_although_its_writer_was_pruned_from_the_vect
     assert writer not in copies.value(0).parts
 
 
-def test_compaction_keeps_a_removal_that_overtook_its_addition_despite_clock_pruning(copies):
+def test_compaction_keeps_a_set_removal_that_reached_the_replica_before_the_addition(copies):
     copies.run(copies.set.add("eggs"))
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
@@ -314,7 +310,7 @@ def test_compaction_keeps_duplicate_additions_if_they_are_few(copies):
     assert len(list(compacted.entries())) == 3 * compaction.SPARE_REPEATS
 
 
-def test_removal_covers_duplicate_additions_that_compaction_would_drop(copies, either_way):
+def test_one_discard_removes_a_set_item_that_was_added_several_times(copies, either_way):
     for _ in range(4):
         copies.run(copies.set.update(range(1000)))
     copies.run(copies.set.discard(5))

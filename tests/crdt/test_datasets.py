@@ -98,7 +98,9 @@ def test_exported_shared_value_contains_no_clock_metadata_of_its_source_key(clus
 
 
 @pytest.mark.parametrize("bad", UNREADABLE)
-def test_unreadable_value_is_passed_through_and_can_be_copied(cluster, client, bad):
+def test_undecodable_crdt_is_read_into_a_dataset_as_raw_bytes_and_can_be_copied(
+    cluster, client, bad
+):
     uncompacted_set(client, f"{bad}/several")
     client.put(f"{bad}/several", UNREADABLE[bad], CONCURRENT)
     client.put(f"{bad}/one", UNREADABLE[bad])

@@ -113,7 +113,7 @@ def test_stored_form_is_the_documented_one():
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_header_only_crdt_decodes_as_empty_but_differs_from_an_encoded_empty_crdt(kind):
+def test_bare_crdt_header_decodes_as_empty_but_is_not_the_encoding_of_an_empty_crdt(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 

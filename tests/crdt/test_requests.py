@@ -51,7 +51,9 @@ async def size_of(client, key):
 
 
 @on_cluster()
-async def test_removed_item_stays_away_while_a_node_is_down(cluster, phone):
+async def test_set_item_removed_during_a_node_outage_stays_removed_after_the_node_returns(
+    cluster, phone
+):
     laptop = await cluster.connect()
     await phone.shared_set("cart").update(["milk", "eggs"])
     await cluster.kill_node("n2")
@@ -250,7 +252,7 @@ async def test_addition_renews_a_sets_ttl_promptly_after_another_client_died_whi
 
 
 @on_cluster()
-async def test_set_add_renews_the_ttl_itself_if_a_concurrent_compaction_sets_a_shorter_one(
+async def test_set_add_keeps_its_full_ttl_despite_a_concurrent_compaction_with_a_shorter_ttl(
     cluster, client, monkeypatch
 ):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()

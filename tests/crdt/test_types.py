@@ -152,7 +152,9 @@ def test_set_nested_in_a_shared_dict_supports_adding_and_removing_items(client, 
         tags.delete_key()
 
 
-def test_shared_values_are_accepted_as_arguments(client, key):
+def test_shared_set_can_be_an_operand_of_another_shared_set_or_a_value_in_a_shared_dict(
+    client, key
+):
     one, other = client.shared_set(key), client.shared_set(key + "2")
     user = client.shared_dict(key + "3")
     one.update(item for item in "ab" if item not in other)  # the generator uses the client

@@ -54,7 +54,7 @@ async def stored_keys(exact):
 
 
 @pytest.mark.extended
-def test_first_occurrence_of_each_key_is_true_in_order(tmp_path):
+def test_first_seen_returns_true_only_for_the_first_occurrence_of_each_key(tmp_path):
     async def scenario(cluster, exact):
         assert await exact.first_seen([]) == []
         assert await exact.first_seen(["a", "b", "a", b"b", 1, "1"]) == [1, 1, 0, 0, 1, 1]
@@ -335,7 +335,7 @@ def test_too_many_keys_are_refused_without_reading_them_all(keys, monkeypatch):
         first_seen.digests_of(keys)
 
 
-def test_first_seen_refuses_a_billion_keys_even_with_enough_client_memory(monkeypatch):
+def test_first_seen_rejects_a_billion_keys_as_too_many_for_one_deduplication_set(monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 10**12)
     with pytest.raises(BadRequestError, match="several names"):
         first_seen.digests_of(range(10**9))
@@ -354,7 +354,7 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_each_retry_resumes_a_different_one_of_several_identical_failed_calls():
+def test_identical_failed_calls_are_each_resumed_by_exactly_one_retry():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 
@@ -382,7 +382,7 @@ def test_key_hashes_match_the_stored_format():
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
-def test_each_key_is_first_exactly_once_while_members_fail(tmp_path, seed):
+def test_each_key_is_reported_as_new_exactly_once_despite_crashes_and_hangs(tmp_path, seed):
     rng, firsts, named = random.Random(seed), Counter(), set()
 
     async def work(exact, is_over):

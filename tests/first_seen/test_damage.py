@@ -136,7 +136,7 @@ def test_gap_in_a_log_of_an_earlier_release_is_reported(tmp_path, numbers):
     on_cluster(tmp_path, scenario)
 
 
-def test_log_of_an_earlier_release_gets_a_checksum_at_its_next_call(tmp_path):
+def test_first_seen_adds_a_checksum_to_a_log_written_by_an_earlier_release(tmp_path):
     async def scenario(cluster, exact):
         log = await log_of_an_earlier_release(exact, range(3))
         assert await exact.first_seen([2]) == [False]
@@ -147,7 +147,9 @@ def test_log_of_an_earlier_release_gets_a_checksum_at_its_next_call(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_set_rolled_back_by_a_restore_warns_and_still_detects_later_damage(tmp_path, monkeypatch):
+def test_first_seen_warns_of_keys_lost_in_a_restore_and_still_detects_later_damage(
+    tmp_path, monkeypatch
+):
     async def scenario(cluster, exact):
         (id_key, id_), *_, (last, _), _ = (await filled(exact)).items()
         await exact.delete(last)  # as in a backup that read it before the checksum record
@@ -205,7 +207,9 @@ def test_forget_seen_during_calls_is_not_reported_as_damage(tmp_path):
 
 
 @pytest.mark.parametrize("reads", range(1, 5))
-def test_set_created_and_deleted_during_a_call_is_not_reported_as_damaged(tmp_path, reads):
+def test_first_seen_succeeds_if_another_client_creates_and_deletes_the_set_meanwhile(
+    tmp_path, reads
+):
     async def scenario(cluster, exact):
         async def get(*arguments, **options):
             found, count = await other.get(*arguments, **options), next(counts)

@@ -73,7 +73,7 @@ def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
     assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
 
 
-def test_concurrent_requests_share_one_log_append_and_the_first_wins_each_key():
+def test_concurrent_requests_share_one_log_append_and_a_key_is_new_only_to_the_first():
     machine, stored = SeenLog(2**20), {}
     machine.on_add_keys("a", entry(b"a", [1, 2]), 1)
     machine.on_add_keys("b", entry(b"b", [2, 3]), 1)
@@ -110,7 +110,7 @@ def test_keys_seen_before_are_answered_from_memory():
     assert machine.advance(0) == [Reply("b", KeysAdded(b"\0\0"))]
 
 
-def test_rerun_of_a_task_sees_each_of_its_keys_as_new_once_in_any_batching():
+def test_retried_task_sees_its_keys_as_new_again_even_if_it_batches_them_differently():
     machine, stored = SeenLog(2**20), {}
     assert ask(machine, stored, of_run(b"other", 0), [9]) == [1]
     assert ask(machine, stored, of_run(b"task", 0, call=1), [1, 2, 9]) == [1, 1, 0]
@@ -185,7 +185,7 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
     assert machine.on_appended(True) == [Reply("late", KeysAdded(b"\0\1"))]
 
 
-def test_expired_request_gets_a_timeout_error_instead_of_a_still_loading_reply():
+def test_request_that_expires_while_the_log_is_loading_gets_a_timeout_error():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)

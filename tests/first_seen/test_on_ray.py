@@ -118,7 +118,7 @@ def test_call_from_a_subprocess_of_a_task_sends_a_warning_to_the_driver(cluster,
     await_output(capfd, "was started by a Ray task")
 
 
-def test_each_key_is_new_to_one_forked_child_of_a_task_and_new_again_on_task_retry(
+def test_forked_children_of_a_ray_task_deduplicate_keys_correctly_when_the_task_is_retried(
     cluster, tmp_path, capfd
 ):
     @ray.remote(max_calls=1, max_retries=1, num_cpus=0)

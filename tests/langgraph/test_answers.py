@@ -60,7 +60,7 @@ def test_resume_by_id_of_an_answered_interrupt_fails_and_leaves_the_next_one_una
     in_virtual_time(scenario)
 
 
-def test_run_with_exit_durability_never_uses_another_runs_resume_value(in_virtual_time):
+def test_resume_value_of_another_run_is_ignored_when_durability_is_set_to_exit(in_virtual_time):
     async def scenario(saver):
         graph = chain(saver, ask_twice)
         question = await answered_by_another_run(saver, graph)
@@ -171,7 +171,7 @@ def test_turn_lock_is_released_only_after_the_writes_of_an_abandoned_stream(
     in_virtual_time(scenario)
 
 
-def test_turn_lock_release_waits_for_pending_writes_even_after_refusing_another_run(
+def test_turn_lock_flushes_writes_on_release_even_if_another_run_was_rejected_meanwhile(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -190,7 +190,7 @@ def test_turn_lock_release_waits_for_pending_writes_even_after_refusing_another_
     in_virtual_time(scenario)
 
 
-def test_runs_that_share_a_run_control_do_not_see_each_others_subgraph_state(in_virtual_time):
+def test_sharing_a_run_control_object_does_not_leak_subgraph_state_between_runs(in_virtual_time):
     async def scenario(saver):
         entered, allowed = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
 

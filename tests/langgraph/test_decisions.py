@@ -77,7 +77,7 @@ def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_run_that_acquires_a_thread_cancels_a_history_rewrite_and_keeps_the_threads_ttl():
+def test_acquiring_a_langgraph_thread_aborts_a_pending_history_rewrite_and_keeps_the_ttl():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -103,7 +103,7 @@ def test_first_write_per_task_and_index_wins_except_in_special_channels():
         ([], False),
     ],
 )
-def test_resume_value_counts_as_in_use_until_a_task_interrupts_again_or_fails(others, is_open):
+def test_stored_resume_value_stays_pending_until_a_task_interrupts_again_or_fails(others, is_open):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
         assert admission.stored_answer(log) == answer

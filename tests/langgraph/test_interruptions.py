@@ -104,7 +104,9 @@ class Fault:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_operation_that_dies_is_atomic_and_the_next_run_cleans_up(name, tmp_path):
+def test_crash_during_a_checkpointer_operation_leaves_old_or_new_state_and_is_cleaned_up(
+    name, tmp_path
+):
     """The process dies at a write, of which half arrives if it has several keys."""
 
     async def die(request, args, send):
@@ -139,7 +141,9 @@ def test_operation_that_dies_is_atomic_and_the_next_run_cleans_up(name, tmp_path
 @pytest.mark.extended
 @pytest.mark.parametrize("arrives", ["in time", "after the retry"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path):
+def test_checkpointer_operation_is_applied_exactly_once_even_if_a_write_times_out(
+    name, arrives, tmp_path
+):
     late = []
 
     async def time_out(request, args, send):
@@ -263,7 +267,7 @@ def test_fork_from_a_checkpoint_that_is_pruned_meanwhile_is_refused(tmp_path):
     run(scenario())
 
 
-def test_listing_during_a_removal_returns_each_remaining_checkpoint_once(tmp_path):
+def test_checkpoint_listing_is_consistent_while_checkpoints_are_being_deleted(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             for index in itertools.count():

@@ -259,7 +259,7 @@ def test_interrupt_can_be_answered_again_after_a_cancellation_in_another_process
 
 
 @pytest.mark.parametrize("callbacks", [list, lambda: AsyncCallbackManager([])])
-def test_interrupt_can_be_answered_again_after_a_cancellation_in_a_surviving_task(
+def test_graph_can_be_resumed_again_after_asyncio_timeout_cancelled_the_first_resume(
     compare, callbacks
 ):
     async def program(saver):
@@ -366,7 +366,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
-def test_graph_invoked_in_a_thread_pool_conflicts_with_its_caller_without_copy_context(saver):
+def test_nested_invoke_in_a_thread_pool_conflicts_unless_contextvars_are_copied(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:

@@ -82,7 +82,7 @@ def test_reading_recent_checkpoints_does_not_list_the_keys_of_the_whole_history(
     in_virtual_time(scenario)
 
 
-def test_checkpoint_from_a_fast_clock_is_found_by_id_among_older_history(
+def test_old_checkpoint_is_found_by_id_even_if_its_id_sorts_after_newer_ones(
     in_virtual_time, monkeypatch
 ):
     monkeypatch.setattr(page_listing, "FIRST_KEYS", 2)

@@ -240,7 +240,7 @@ def test_branches_with_equal_channel_versions_keep_their_own_values(saver):
     assert firsts == ["l", "r", "l"]
 
 
-def test_copies_of_a_checkpointer_share_its_runs_and_pickles_work(saver):
+def test_checkpointer_can_be_copied_and_pickled(saver):
     clone = copy.copy(saver)  # as `compile` does, with an allowlist
     assert clone._runs is saver._runs
     chain(clone, "a").invoke({"log": []}, on())
@@ -319,7 +319,7 @@ def test_import_without_the_extra_says_what_to_install():
     assert result.stderr.endswith("run: pip install langgraph\n")
 
 
-def test_nodes_share_a_store_across_threads_with_a_blocking_client(saver, client):
+def test_store_with_a_blocking_client_shares_items_between_langgraph_threads(saver, client):
     store = DynamoRayStore(client, prefix=saver._threads._prefix)
 
     def remember(state, runtime):

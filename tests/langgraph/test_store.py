@@ -90,7 +90,7 @@ def comparable(result):
 
 @pytest.mark.filterwarnings("ignore:DynamoRayStore has no semantic search")
 @pytest.mark.parametrize("seed", range(2))
-def test_random_batches_agree_with_the_store_in_memory(with_store, seed):
+def test_random_batches_give_the_same_results_as_the_langgraph_in_memory_store(with_store, seed):
     async def scenario(store):
         rng, model = random.Random(seed), InMemoryStore()
         for _ in range(40):
@@ -131,7 +131,7 @@ class Colour(enum.Enum):
     RED = "red"
 
 
-def test_values_come_back_as_from_the_store_in_memory(with_store):
+def test_unusual_python_values_round_trip_through_the_store(with_store):
     values = [
         *(float("nan"), float("-inf"), -0.0, 2**64, -(10**500), "\ud800\0", b"\xff", (1, (2,), [])),
         *({1: "a", "1": "b", None: 0, (1, 2): 0, 1.5: 0}, {3}, frozenset([(1,)]), Decimal("1.10")),
@@ -225,7 +225,7 @@ def test_put_that_was_cancelled_does_not_overwrite_the_next(with_store):
     with_store(scenario)
 
 
-def test_batch_runs_gets_before_puts_applies_the_last_put_and_keeps_created_at(with_store):
+def test_store_batch_reads_before_it_writes_and_the_last_put_of_a_key_wins(with_store):
     async def scenario(store):
         await store.aput(("a",), "k", {"v": 1})
         await asyncio.sleep(1)

@@ -115,7 +115,9 @@ def test_turn_lock_is_free_one_ttl_after_its_holder_has_died(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_lock_holder_that_cannot_renew_is_refused_even_if_nobody_took_over(in_virtual_time):
+def test_turn_lock_holder_cannot_write_once_its_lease_expires_even_without_a_new_holder(
+    in_virtual_time,
+):
     async def scenario(saver):
         cut_off(saver)
         async with saver.turn("t", ttl_s=1) as turn:
@@ -159,7 +161,9 @@ def test_lock_holder_cannot_write_after_its_lease_expired_unnoticed(in_virtual_t
     in_virtual_time(scenario)
 
 
-def test_caller_paused_while_taking_the_lock_does_not_displace_the_next_holder(in_virtual_time):
+def test_caller_whose_turn_lock_expires_during_acquisition_does_not_displace_the_next_holder(
+    in_virtual_time,
+):
     async def scenario(saver):
         paused, successor = twin(saver), saver.turn("t")
 

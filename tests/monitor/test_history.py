@@ -175,7 +175,7 @@ def test_clock_set_back_clears_history() -> None:
     assert history.times() == [100.0] and history.began_at == 100.0
 
 
-def test_unknown_metrics_of_later_version_are_ignored() -> None:
+def test_history_ignores_unknown_metrics_from_a_newer_release() -> None:
     unknown = {"dynamo_news_total": [[1]], PUTS: [["put", "ok", "blue", 3]], TOOK: [["get", 7]]}
     history = _history(sample(1.0, metrics={"c1": unknown}), sample(2.0, metrics={"c1": unknown}))
     assert history.rate(PUTS) == [None, None]

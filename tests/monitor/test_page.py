@@ -227,7 +227,9 @@ def test_page_says_when_the_cluster_is_not_found_or_is_idle(served: Served, show
     expect(page.locator("#sentence")).to_have_text("All is well; nobody reads or writes just now.")
 
 
-def test_single_request_is_shown_in_text_and_chart(served: Served, show: Show) -> None:
+def test_page_shows_latency_text_and_chart_even_if_there_was_only_one_request(
+    served: Served, show: Show
+) -> None:
     served.remember(puts=1, seconds=15)
     page = show()
     expect(page.locator("#tiles")).to_contain_text(re.compile("of 1 request(?!s)"))

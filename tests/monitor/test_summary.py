@@ -139,7 +139,7 @@ def test_summary_counts_partitions_with_missing_replicas() -> None:
         assert expected in health_of(watched(*[nodes] * 8, owners=owners)).more
 
 
-def test_restarted_node_is_reported_as_coming_back_at_first() -> None:
+def test_restarted_node_is_shown_as_returning_for_a_grace_period_while_peers_suspect_it() -> None:
     late = [node("n1"), again("n2", state="suspected by 2"), node("n3")]
     history = watched(UP, *[[node("n1"), down("n2"), node("n3")]] * 5, late)
     assert health_of(history).sentence == "n2 comes back; reads and writes go on."
@@ -283,7 +283,7 @@ def test_events_describe_hanging_member_and_its_return() -> None:
     ]
 
 
-def test_flapping_node_is_reported_once_as_hanging_and_once_as_down() -> None:
+def test_flapping_node_causes_only_one_hang_event_and_one_down_event() -> None:
     hung, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
     history = watched(UP, *[hung] * 4, *[gone, gone, hung, hung, hung] * 3)
     assert [text for _, text in texts(history)] == [

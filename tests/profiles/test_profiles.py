@@ -99,7 +99,7 @@ def test_data_directory_is_default_or_last_used_one(tmp_path: Path, at_home: Pat
     assert data_dir_of("carts") == usual, "a cluster in the default directory takes precedence"
 
 
-def test_saved_profile_has_only_fields_of_first_version(tmp_path: Path) -> None:
+def test_saved_profile_has_no_field_that_earlier_releases_would_reject(tmp_path: Path) -> None:
     """A profile has no new fields, because earlier releases refuse unknown ones."""
     path = save_profile(Profile("carts", "0011", ["127.0.0.1:7400"], "drc1.x", str(tmp_path)))
     assert json.loads(path.read_text()).keys() == json.loads(OF_BEFORE).keys()

@@ -142,7 +142,7 @@ def test_costly_input_is_refused_in_bounded_memory_while_ping_is_answered(capped
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PIPELINES)
-def test_slow_pipeline_is_answered_and_lets_ping_through(capped, name):
+def test_slow_pipeline_completes_without_blocking_a_concurrent_ping(capped, name):
     assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
 
 
@@ -217,7 +217,9 @@ def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
 
 
 @pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
-def test_cpu_budget_of_all_connections_resets_only_after_each_has_been_read(tmp_path, are_new):
+def test_shared_cpu_budget_is_not_reset_until_the_server_has_read_all_busy_connections(
+    tmp_path, are_new
+):
     async def scenario():
         async with serving(tmp_path) as cluster:
             for _ in range(200):
@@ -303,7 +305,9 @@ def test_values_that_wait_to_be_written_count_toward_the_memory_limit(tmp_path, 
 
 
 @pytest.mark.extended
-def test_large_reply_is_refused_once_the_shared_memory_limit_is_reached(tmp_path, monkeypatch):
+def test_large_reply_is_refused_if_it_exceeds_the_memory_budget_of_all_connections(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(budget, "CROWDED", [(9000, 2000)])
 
     async def scenario():

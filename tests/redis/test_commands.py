@@ -216,7 +216,7 @@ def test_fast_path_accepts_only_input_made_of_complete_get_commands():
     assert not any(map(keys_of_gets, odd + cut))
 
 
-def test_get_bypasses_the_fast_path_in_multi_after_reply_skip_and_inside_another_command(tmp_path):
+def test_get_fast_path_is_not_used_in_a_transaction_a_skipped_reply_or_a_partial_command(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, get = await cluster.redis(), request("GET", "a")

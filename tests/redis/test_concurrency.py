@@ -128,7 +128,7 @@ def test_failed_command_of_a_transaction_leaves_the_others_in_effect(tmp_path):
     run(scenario())
 
 
-def test_pipelined_scripts_run_one_by_one(tmp_path):
+def test_each_pipelined_script_is_committed_as_a_separate_write(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, exact = await cluster.redis(), (await cluster.connect()).exact

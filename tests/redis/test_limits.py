@@ -221,7 +221,9 @@ def test_connections_without_a_password_do_not_lock_clients_out(tmp_path):
 
 
 @pytest.mark.extended
-def test_a_connection_has_limited_time_for_the_password_also_after_reset(tmp_path, monkeypatch):
+def test_authentication_deadline_applies_to_new_connections_and_after_the_reset_command(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(connections, "AUTH_S", 5.0)
 
     async def scenario():
@@ -242,7 +244,7 @@ def test_a_connection_has_limited_time_for_the_password_also_after_reset(tmp_pat
     run(scenario())
 
 
-def test_a_client_without_a_password_that_does_not_read_is_closed(tmp_path):
+def test_unauthenticated_client_is_disconnected_if_it_reads_no_replies(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             stranger = await cluster.redis(logs_in=False)

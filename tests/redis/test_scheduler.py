@@ -100,7 +100,7 @@ def test_write_conflict_reruns_the_commands_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
-def test_batched_incrs_fall_back_to_atomic_adds_after_a_conflict():
+def test_merged_incr_commands_are_resent_as_separate_atomic_adds_after_a_write_conflict():
     driver = Driver()
     for _ in range(10):
         driver.add("INCR a")
@@ -231,7 +231,7 @@ def test_write_batch_waits_briefly_for_recently_answered_clients_to_write_again(
     assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
 
 
-def test_operation_id_timestamps_keep_the_largest_clock_skew_correction_seen():
+def test_operation_id_timestamps_do_not_go_back_when_a_node_reports_an_earlier_time():
     driver, times = Driver(), []
     for key, ahead_ms in (("a", 3_600_000), ("b", 100_000)):
         driver.add(f"INCR {key}")
@@ -257,7 +257,7 @@ def test_operation_ids_use_the_new_time_and_stay_unique_if_the_clock_is_set_back
     assert message.ids[0][8:13] != ahead.message.ids[0][8:13]
 
 
-def test_reads_are_split_after_a_reply_was_too_long():
+def test_reads_are_retried_in_smaller_batches_if_the_reply_exceeds_the_size_limit():
     driver = Driver()
     for n in range(100):
         driver.add(f"GET k{n}")

@@ -121,7 +121,7 @@ def test_cjson_encode_escapes_every_byte_correctly_in_short_and_long_strings(eva
 @pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("whom", ["worker", "both"])
-def test_script_runs_although_its_process_was_killed_or_paused(evaluate, whom, number):
+def test_next_script_runs_after_the_idle_lua_process_was_killed_or_paused(evaluate, whom, number):
     assert evaluate("return 1") == 1
     server = workers._idle[-1]
     os.kill(server.worker_pid if whom == "worker" else -server._process.pid, number)
@@ -160,7 +160,9 @@ def test_scripts_keep_running_the_loaded_release_when_another_is_installed(evalu
     assert "run `dynamo-ray upgrade`" in str(evaluate("return 3"))
 
 
-def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_path, monkeypatch):
+def test_lua_worker_starts_even_if_an_installed_package_shadows_a_stdlib_module(
+    evaluate, tmp_path, monkeypatch
+):
     (tmp_path / "enum.py").write_text("raise ImportError('this is enum34')")
     monkeypatch.setattr(workers, "_PACKAGES", str(tmp_path))
     monkeypatch.syspath_prepend(Path(runner.__file__).parents[2])
@@ -168,7 +170,7 @@ def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_pat
     assert evaluate("return 1") == 1
 
 
-def test_import_path_may_hold_path_objects(evaluate, tmp_path, monkeypatch):
+def test_lua_scripts_run_even_if_sys_path_contains_pathlib_objects(evaluate, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])
     workers.close_processes()
     assert evaluate("return 1") == 1

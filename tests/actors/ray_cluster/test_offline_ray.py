@@ -128,7 +128,7 @@ def test_local_ray_contacts_no_other_machine_and_leaves_the_home_directory_uncha
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_ray_of_an_earlier_release_contacts_no_other_machine(tmp_path: Path) -> None:
+def test_ray_launched_by_an_earlier_release_makes_no_external_connections(tmp_path: Path) -> None:
     old = sources("", tmp_path / "old")
     program = "from dynamo_ray.actors import local_ray; local_ray.end(local_ray.launch())"
     # Python loads only the first sitecustomize on its path, so the hook must include this one.
@@ -251,7 +251,9 @@ def test_ray_address_local_is_refused_for_a_cluster_on_an_existing_ray() -> None
         _check_same_place(profile, site)
 
 
-def test_program_with_ray_address_local_owns_the_ray_that_it_starts(tmp_path: Path) -> None:
+def test_ray_started_because_ray_address_is_local_counts_as_started_by_this_program(
+    tmp_path: Path,
+) -> None:
     program = (
         f"{STAND_IN}ray.init = lambda **_: None\n"
         "import atexit; atexit.register = lambda *_: None\n"
@@ -260,7 +262,9 @@ def test_program_with_ray_address_local_owns_the_ray_that_it_starts(tmp_path: Pa
     assert output_of(program, tmp_path, RAY_ADDRESS="local") == "True\n"
 
 
-def test_benchmark_of_an_earlier_release_starts_ray_offline(tmp_path: Path) -> None:
+def test_benchmark_starts_ray_in_offline_mode_even_when_run_against_an_earlier_release(
+    tmp_path: Path,
+) -> None:
     old = sources("", tmp_path / "old")
     (old / "benchmarks").symlink_to(ROOT / "benchmarks")
     program = f"{STAND_IN}from benchmarks.five import own_ray; own_ray().__enter__()"
@@ -279,7 +283,7 @@ def test_benchmark_disables_ray_usage_stats_before_it_imports_ray(tmp_path: Path
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_earlier_release_under_test_may_start_ray_only_by_the_offline_command(
+def test_test_harness_lets_an_earlier_release_start_ray_only_in_offline_mode(
     is_offline: bool, tmp_path: Path
 ) -> None:
     old = sources("", tmp_path / "old")

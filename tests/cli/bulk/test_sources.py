@@ -122,7 +122,7 @@ class Endless(io.RawIOBase):
         ("csv", b'key,v\na,1\nb,"', b"x\n", "lines from 3 on"),
     ],
 )
-def test_endless_row_is_refused_and_reading_stops(
+def test_reading_stops_with_a_size_error_if_a_row_never_ends(
     monkeypatch: pytest.MonkeyPatch, form: str, begin: bytes, repeated: bytes, where: str
 ) -> None:
     endless = io.TextIOWrapper(io.BufferedReader(Endless(begin, repeated)))

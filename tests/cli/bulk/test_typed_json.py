@@ -93,7 +93,7 @@ def test_mongodb_extended_json_is_stored_unchanged_if_the_key_field_is_plain_jso
 
 
 @pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
-def test_key_option_with_a_dot_or_comma_must_be_a_literal_field_name_in_all_rows_or_none(
+def test_key_option_must_be_interpreted_the_same_way_for_every_json_row(
     tmp_path: Path, key: str, other: Any
 ) -> None:
     for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):

@@ -55,7 +55,7 @@ def test_stop_cleans_up_after_killed_start(
     assert "is stopped already" in dr("stop", "carts").err
 
 
-def test_stop_removes_remote_cluster_only_if_no_member_answers(
+def test_stop_deletes_the_profile_of_a_remote_cluster_only_if_no_member_responds(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`stop` removes the profile of a cluster whose Ray is gone, unless a member still answers."""

@@ -44,7 +44,7 @@ def test_update_needs_no_event_loop_and_keeps_options_context_and_expiry(setup):
     assert put.ttls_ms == [absolute_ttl(EXPIRY_MS)]
 
 
-def test_timed_out_update_is_resent_with_the_same_id_and_raises_maybe_applied(setup):
+def test_update_retries_a_timed_out_put_with_the_same_id_then_raises_maybe_applied(setup):
     codes = iter([Code.UNKNOWN])
     answer(setup, lambda: PutDone([None], [Failure(0, next(codes, Code.TOO_MANY_SIBLINGS), 2, 1)]))
     with pytest.raises(OperationTimeoutError) as raised:

@@ -114,7 +114,7 @@ def test_write_refused_for_too_old_an_operation_id_is_retried_with_a_newer_id() 
         assert times[0] < ahead_ms < times[1] and len(times) == 2
 
 
-def test_write_times_out_after_a_few_refusals_for_too_old_an_operation_id() -> None:
+def test_write_raises_a_timeout_if_its_operation_id_is_repeatedly_rejected_as_expired() -> None:
     owned = RegisterSession(failing(Code.EXPIRED, 100))
 
     async def scenario(exact: AsyncExactKeys) -> None:
@@ -126,7 +126,7 @@ def test_write_times_out_after_a_few_refusals_for_too_old_an_operation_id() -> N
     run_scenario(owned, scenario)
 
 
-def test_unknown_outcome_is_raised_without_retry() -> None:
+def test_add_with_an_unknown_outcome_raises_a_timeout_and_is_not_retried() -> None:
     owned = RegisterSession(failing(Code.UNKNOWN, 100))
 
     async def scenario(exact: AsyncExactKeys) -> None:
@@ -216,7 +216,7 @@ def test_update_with_unknown_outcome_is_retried_with_same_id(was_done: bool) -> 
 
 
 @pytest.mark.parametrize("then", [Code.UNKNOWN, Code.UNAVAILABLE, Code.EXPIRED])
-def test_update_that_stays_unknown_after_all_retries_is_reported_as_maybe_applied(
+def test_update_raises_maybe_applied_if_no_retry_reveals_its_outcome(
     then: Code,
 ) -> None:
     """A retry that fails without effect does not show whether the first attempt was applied."""
@@ -259,7 +259,7 @@ def test_write_whose_result_was_too_long_to_send_may_have_been_applied() -> None
 
 
 @pytest.mark.parametrize("code", [code for code in Code if not may_retry(code, True) and code])
-def test_write_is_sent_only_once_if_its_failure_code_is_not_retryable(code: Code) -> None:
+def test_write_is_not_resent_after_a_non_retryable_error(code: Code) -> None:
     owned = RegisterSession(failing(code, 1))
 
     async def scenario(exact: AsyncExactKeys) -> None:

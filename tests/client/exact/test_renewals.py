@@ -105,7 +105,7 @@ def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeyp
     run(scenario())
 
 
-def test_ttl_renewal_sent_to_an_undetected_old_node_fails_and_keeps_the_key(
+def test_ttl_renewal_on_a_node_of_an_old_release_fails_without_deleting_the_key(
     tmp_path, monkeypatch
 ) -> None:
     """An old node would run the renewal as a put of no value, which deletes the key."""

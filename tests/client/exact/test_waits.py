@@ -234,9 +234,7 @@ async def all_slots_move(cluster):
         all_slots_move,
     ],
 )
-def test_wait_for_a_change_stops_polling_after_a_fault_and_still_sees_the_next_write(
-    tmp_path, fault
-):
+def test_wait_for_a_key_change_recovers_from_a_fault_without_continuous_polling(tmp_path, fault):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact, after=(await writer.put("k", b"old")).version)
@@ -273,7 +271,7 @@ def test_change_between_the_read_and_the_watch_is_not_missed(tmp_path):
     run(scenario())
 
 
-def test_long_poll_sent_as_a_ray_actor_call_is_answered_at_once(tmp_path):
+def test_long_poll_does_not_block_if_it_arrives_as_a_ray_actor_call(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, _, _):
             poll, replies = ClientPoll(bytes(16), 1, True, [b"k"], [0]), []
@@ -283,7 +281,7 @@ def test_long_poll_sent_as_a_ray_actor_call_is_answered_at_once(tmp_path):
     run(scenario())
 
 
-def test_wait_ends_if_one_replica_reports_a_write_and_another_hangs(tmp_path):
+def test_wait_for_a_key_change_returns_if_only_one_replica_reports_the_write(tmp_path):
     """The coordinator hears of the write from one owner only, because the other one then hangs."""
 
     async def scenario():
@@ -299,7 +297,7 @@ def test_wait_ends_if_one_replica_reports_a_write_and_another_hangs(tmp_path):
     run(scenario())
 
 
-def test_outdated_replica_does_not_make_a_wait_poll(tmp_path):
+def test_wait_for_a_key_change_does_not_poll_even_if_a_replica_is_stale(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             stale = cluster.owners_of(b"k")[2]
@@ -359,7 +357,7 @@ def test_wait_polls_slowly_if_the_cluster_cannot_send_change_notifications(
     run(scenario())
 
 
-def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
+def test_client_with_an_embedded_coordinator_can_wait_for_a_key_change(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, _, writer):
             channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())

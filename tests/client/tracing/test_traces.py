@@ -57,5 +57,5 @@ def test_unknown_fields_of_later_version_are_ignored() -> None:
     assert step == Step("n1", "fetch", 1.5, 2.5)
 
 
-def test_trace_without_attempts_shows_its_error() -> None:
+def test_trace_shows_the_error_of_an_operation_that_was_never_sent() -> None:
     assert "no coordinator" in str(Trace("get", (b"k",), 0, 0.0, 2, 3, "no coordinator", ()))

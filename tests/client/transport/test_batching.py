@@ -148,7 +148,7 @@ def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
     run_scenario(scenario)
 
 
-def test_operation_close_to_timeout_is_sent_separately() -> None:
+def test_operation_near_its_deadline_is_not_batched_with_newer_operations() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=1.0)
         await line.fill()
@@ -240,7 +240,7 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
 
 
 @pytest.mark.extended
-def test_queued_operation_fails_as_overloaded_even_if_the_event_loop_always_lags() -> None:
+def test_constant_event_loop_lag_does_not_keep_an_operation_queued_forever() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1)
         await line.fill()

@@ -79,7 +79,7 @@ def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> Non
     run_scenario(scenario)
 
 
-def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
+def test_unanswered_request_times_out_after_a_grace_period_if_the_event_loop_was_blocked() -> None:
     async def scenario() -> None:
         replies = send_put(Coordinator(), 0.1)
         await asyncio.sleep(0.01)

@@ -309,7 +309,7 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
     run(scenario())
 
 
-def test_batch_calls_and_merged_gets_succeed_after_some_keys_are_refused_for_overload() -> None:
+def test_batch_calls_and_concurrent_gets_succeed_despite_a_temporary_overload() -> None:
     async def scenario() -> None:
         session = PartlyBusySession({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -435,7 +435,7 @@ def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
     run(scenario())
 
 
-def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
+def test_batch_calls_count_toward_the_client_memory_limit_only_if_many_run_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A batch call only references its caller's data, so it counts only if there are many."""

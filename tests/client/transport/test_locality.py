@@ -114,7 +114,7 @@ def test_client_fails_over_to_another_zone_only_after_all_local_coordinators_die
 
 @pytest.mark.extended
 @pytest.mark.parametrize("per_s", [20, 300], ids=["lightly used", "busy"])
-def test_silent_machine_delays_no_operation_by_a_tenth_of_a_second(per_s):
+def test_latency_stays_below_100_ms_when_one_machine_hangs(per_s):
     with cluster_of(6, 4) as cluster:
         load = Load(cluster, per_s=per_s)
         cluster.model.wait(0.25)
@@ -140,7 +140,7 @@ def test_request_survives_the_loss_of_all_four_coordinators_of_its_client(fault)
 
 
 @pytest.mark.extended
-def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch):
+def test_number_of_hedged_requests_is_bounded_while_all_coordinators_stall(monkeypatch):
     with cluster_of(3) as cluster:
         make_busy(cluster)
         Load(cluster, callers=30)

@@ -141,7 +141,7 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
 
 @needs_fast_path
 @ways
-def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None:
+def test_put_is_retried_with_the_same_put_id_after_an_overload_error(is_fast: bool) -> None:
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
             replies = [Refused(Code.OVERLOADED, "busy"), Refused(Code.OVERLOADED, "busy"), PUT_DONE]
@@ -314,7 +314,7 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
 
 
 @needs_fast_path
-def test_concurrent_puts_after_first_share_one_request() -> None:
+def test_first_of_many_concurrent_puts_is_sent_alone_and_the_rest_in_one_batch() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
             one.answer = lambda message: PutDone([b"context"] * len(message.keys))
@@ -492,7 +492,7 @@ class FakeChannel:
         self.connected = connected
 
 
-def test_connected_coordinators_take_turns_as_first_choice() -> None:
+def test_client_picks_among_connected_coordinators_round_robin() -> None:
     ways: Any = {name: FakeChannel(name != "c3") for name in ("c1", "c2", "c3")}
     channels = Channels(ways, None, 0)
     firsts = []

@@ -161,7 +161,7 @@ def test_simulator_detects_each_disabled_safeguard_of_shared_values(guard, first
     guard.check(first_seed)
 
 
-def test_reserving_crdt_entry_ids_is_unnecessary_if_no_put_is_applied_twice(monkeypatch):
+def test_crdts_stay_correct_without_id_reservation_if_no_put_is_applied_twice(monkeypatch):
     entries_are_named_by_their_own_put(monkeypatch)
     result = run_seed(
         1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False

@@ -31,7 +31,7 @@ def test_node_may_apply_a_retried_put_again_after_losing_it_in_a_power_loss():
     assert result.ok, result.report()
 
 
-def test_sole_replica_survives_if_the_receiving_node_is_lost_as_a_transfer_ends():
+def test_last_copy_of_a_crdt_survives_losing_the_target_node_of_a_partition_transfer():
     result = run_shared_seed(516, burst_share=0.0)
     assert result.ok, result.report()
 

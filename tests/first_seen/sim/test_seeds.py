@@ -45,7 +45,7 @@ def test_history_checkers_flag_wrong_results_of_two_first_seen_calls_on_one_key(
     assert [one.checker for one in check_first_seen(batches, [], damaged) if not one.ok] == wrong
 
 
-def test_checker_accepts_an_unanswered_call_only_if_the_deduplication_set_is_damaged():
+def test_history_checker_allows_a_failed_first_seen_call_only_if_data_was_damaged():
     batches = [Batch("a", [7], 1), Batch("b", [7], 3, 4, [[False]])]
     assert all(one.ok for one in check_first_seen(batches, [], True))
     assert not all(one.ok for one in check_first_seen(batches, [], False))

@@ -312,7 +312,7 @@ def test_encrypt_option_restarts_only_members_not_yet_encrypted(
     assert encryptions(fake) == {""} and kept[1:] == [" after 4"]
 
 
-def test_member_that_returns_without_tls_fails_the_upgrade(
+def test_upgrade_to_tls_fails_if_a_member_restarts_without_tls(
     fake: FakeCluster, kept: list[str]
 ) -> None:
     fake.ignores = True
@@ -321,7 +321,7 @@ def test_member_that_returns_without_tls_fails_the_upgrade(
     assert fake.done == ["n1"]
 
 
-def test_upgrade_without_encrypt_option_keeps_each_members_tls_mode(
+def test_upgrade_leaves_tls_settings_unchanged_unless_the_encrypt_option_is_given(
     fake: FakeCluster, kept: list[str]
 ) -> None:
     fake.found["n2"] = replace(fake.found["n2"], encrypt="/tls")
