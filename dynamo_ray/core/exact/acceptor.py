@@ -70,9 +70,9 @@ class Acceptor:
         """The partitions in which this node has stopped voting, because they are being moved."""
         self._me = me
         self._copies = copies
-        self._metadata: dict[int, PartitionMeta] = {}
+        self.metadata: dict[int, PartitionMeta] = {}
         self._invalidated: dict[int, bytes] = {}
-        self._promised: dict[int, bytes] = {}
+        self.least_promised: dict[int, bytes] = {}
         """By partition, the highest ballot that was reserved before a restart or a transfer."""
         self._slots: dict[int, tuple[int, int]] = {}  # partition -> slot and its generation
         self.voting: dict[int, bytes] = {}
@@ -174,7 +174,7 @@ class Acceptor:
         return meta.kept(*owned, index)
 
     def meta(self, partition: int) -> PartitionMeta:
-        meta = self._metadata.get(partition)
+        meta = self.metadata.get(partition)
         if meta is None:
             stored = self.registers.maps[partition].get(META_KEY)
             meta = (
@@ -182,8 +182,8 @@ class Acceptor:
             )
             if meta.voting_as and meta.voting_as == self._invalidated.get(partition):
                 meta = meta._replace(voting_as=b"")
-            self._metadata[partition] = meta
-            if partition not in self._promised:
+            self.metadata[partition] = meta
+            if partition not in self.least_promised:
                 self.promise_reserved(partition, meta)
         return meta
 
@@ -193,12 +193,14 @@ class Acceptor:
         Promises are not logged one by one, so they are lost in a restart or a transfer.
         `meta.reserved` is a logged ballot that is at least as high as all of them.
         """
-        self._promised[partition] = max(meta.reserved, self._promised.get(partition, NO_BALLOT))
+        self.least_promised[partition] = max(
+            meta.reserved, self.least_promised.get(partition, NO_BALLOT)
+        )
 
     def promise_for_all(self, partition: int, ballot: bytes) -> list[Row]:
         """Refuse lower ballots for all keys of a partition. Return the rows to log."""
         meta = self.meta(partition)
-        self._promised[partition] = max(ballot, self._promised[partition])
+        self.least_promised[partition] = max(ballot, self.least_promised[partition])
         # Logged even if nothing changes, so that an owner whose disk fails drops out at once.
         return [self.store(partition, meta._replace(reserved=max(ballot, meta.reserved)))]
 
@@ -218,7 +220,7 @@ class Acceptor:
     def store(self, partition: int, meta: PartitionMeta) -> Row:
         if self.spare and meta.voting_as != self.meta(partition).voting_as:
             self.spare.discard(partition)  # the registers were deleted, or a transfer replaces them
-        self._metadata[partition] = meta
+        self.metadata[partition] = meta
         self._update_votes(partition)
         return partition, META_KEY, meta.to_bytes()
 
@@ -299,7 +301,7 @@ class Acceptor:
     def register(self, partition: int, key: bytes) -> Register:
         """Return a key's Paxos state. A key that is not stored inherits its partition's promise."""
         encoded = self.registers.maps[partition].get(key)
-        meta, least = self.meta(partition), self._promised[partition]
+        meta, least = self.meta(partition), self.least_promised[partition]
         if encoded is None:  # the GC watermark keeps the promises for removed keys in force
             return Register(max(meta.watermark.promised, least))
         register = decode_register(encoded)
@@ -411,7 +413,7 @@ class Acceptor:
             counter = ballot_counter(ballot) + RESERVED_BALLOTS
             reserved = make_ballot(meta.acceptor_ids, counter, MAX_NODE_ID)
             rows.append(self.store(place[0], meta._replace(reserved=reserved)))
-        assert ballot <= self._metadata[place[0]].reserved, "a restart must keep the promise"
+        assert ballot <= self.metadata[place[0]].reserved, "a restart must keep the promise"
         if not self.registers.promise(place, register):
             rows.append((*place, register))
 
@@ -419,5 +421,5 @@ class Acceptor:
         """Drop the cached metadata of partitions that were rolled back after a log failure."""
         self._placed = None
         for partition in partitions:
-            self._metadata.pop(partition, None)
+            self.metadata.pop(partition, None)
             self._update_votes(partition)

@@ -20,6 +20,8 @@ NUMBER = struct.Struct(">I")
 COUNT = struct.Struct(">Q")
 LENGTH = struct.Struct(">H")
 NO_BALLOT = b""
+NO_NODE_ID = bytes(8)  # below every node's id
+BALLOT_TAIL_BYTES = COUNT.size + len(NO_NODE_ID)  # the part after the acceptor ids
 
 
 def initial_acceptor_ids(copies: int) -> bytes:
@@ -55,11 +57,11 @@ def make_ballot(ids: bytes, number: int, node: bytes) -> bytes:
 
 
 def ballot_counter(ballot: bytes) -> int:
-    return int(COUNT.unpack_from(ballot, len(ballot) - 16)[0]) if ballot else 0
+    return int(COUNT.unpack_from(ballot, len(ballot) - BALLOT_TAIL_BYTES)[0]) if ballot else 0
 
 
 def has_acceptor_ids(ballot: bytes, ids: bytes) -> bool:
-    return len(ballot) == len(ids) + 16 and ballot.startswith(ids)
+    return len(ballot) == len(ids) + BALLOT_TAIL_BYTES and ballot.startswith(ids)
 
 
 class Register(NamedTuple):

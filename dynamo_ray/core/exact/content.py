@@ -162,6 +162,12 @@ def last_write_ms(content: bytes) -> int:
     return int(TIME.unpack_from(content, HEAD.size + (count - 1) * ENTRY.size)[0])
 
 
+def remaining_ms(before: Content, after: Content, age_ms: int) -> int:
+    """Return the rest of a key's TTL after a write, or 0 for none. `age_ms` is that of `before`."""
+    passed_ms = age_ms if after.since == before.since else 0
+    return max(1, after.ttl_ms - passed_ms) if after.ttl_ms else 0
+
+
 def expired(content: Content) -> Content:
     return Content(None, content.version + 1, 0, NO_ID, content.forgotten, content.done)
 

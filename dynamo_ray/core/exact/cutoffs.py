@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo_ray.core.exact.acceptor import Acceptor, Row
-from dynamo_ray.core.exact.ballots import accepted_in, has_acceptor_ids
+from dynamo_ray.core.exact.ballots import NO_NODE_ID, accepted_in, has_acceptor_ids
 from dynamo_ray.core.exact.compaction import Compaction, Step
 from dynamo_ray.core.exact.metadata import META_KEY, decode_watermark
 from dynamo_ray.core.exact.proposer import Proposer
@@ -21,7 +21,6 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import Ballots, CutoffSet, ListBallots, SetCutoff
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
-NO_NODE_ID = bytes(8)  # below every node's id
 MAX_COMPACTIONS = 8  # at once, of different partitions
 CANNOT_COMPACT = Refused(
     Code.NOT_READY, "this node cannot take part in the partition's compaction now; try again later"

@@ -13,10 +13,10 @@ from typing import TypeGuard, assert_never
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
+from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
-from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, 
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import (
+    Accept,
     Forget,
     Forgotten,
     ListBallots,
@@ -54,12 +55,12 @@ class ExactOwner:
         self._copies = ring.copies
         self._batch_bytes = settings.limits.batch_bytes
         self._max_in_flight = settings.limits.in_flight
-        self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
+        self.proposer = BulkProposer(me, self.acceptor, ring, page_bytes)
         self._recovery = VoteRecovery(me, self.acceptor, ring, page_bytes)
         self._spare = SpareVotes(self.acceptor)
-        self._remover = Remover(me, self.acceptor, self._proposer, ring, page_bytes)
+        self._remover = Remover(me, self.acceptor, self.proposer, ring, page_bytes)
         self.compactor = Compactor(
-            me, self.acceptor, self._proposer, self._remover, ring, page_bytes
+            me, self.acceptor, self.proposer, self._remover, ring, page_bytes
         )
         self._gc = GarbageCollector(me, self.acceptor, self._remover, self.compactor, ring)
         self._ring = ring
@@ -90,7 +91,7 @@ class ExactOwner:
             self._remover.on_ring(placement.ring)
             self.compactor.on_ring(placement.ring)
             self._recovery.on_ring(placement.ring)
-            out += self._proposer.on_ring(placement.ring, placement.owned(self._me))
+            out += self.proposer.on_ring(placement.ring, placement.owned(self._me))
         return self._route_local(out)
 
     @property
@@ -120,16 +121,18 @@ class ExactOwner:
         if isinstance(message, FetchExact):
             return [*self.acceptor.on_fetch(to, message, now_ms, self._batch_bytes)]
         if isinstance(message, Operate):
-            if self._proposer.in_flight >= self._max_in_flight:
+            if self.proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MANY_OPERATIONS)]
             self._gc.on_operations(len(message.keys))
             refused = {} if no_room is None else self._refused_rows(message, no_room)
             return self._route_local(
-                self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
+                self.proposer.on_operate(to, message, expires_ms, now_ms, refused)
             )
+        if no_room is None and isinstance(message, Accept):  # its rules check it, at less cost
+            return self.proposer.on_accept(to, message, now_ms)
         if not is_valid_request(message):
             return [Reply(to, CORRUPT)]
-        if no_room is not None and isinstance(message, Vote):
+        if no_room is not None and isinstance(message, Accept | Vote):
             values = [decode_content(one or b"").value for one in message.contents]
             rows = zip(message.partitions, message.keys, values, strict=True)
             if any(self._grows(*row) for row in rows):
@@ -159,7 +162,7 @@ class ExactOwner:
         self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         if not is_valid_reply(request, reply):
-            reply = CORRUPT
+            reply = None if isinstance(request, Accept) else CORRUPT  # it may have accepted
         return self._route_local(self._on_reply(node, request, reply, now_ms))
 
     def on_synced(self, position: int) -> list[Effect]:
@@ -177,22 +180,22 @@ class ExactOwner:
         return self._route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        self._proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
+        self.proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
         # Repeated at every tick, in case an earlier call's record was rolled back.
         out: list[Effect] = [*self.acceptor.on_placement(self._placement)]
         if self.acceptor.founding and self._founded_at is None:
             out += self._record_founding()
-        out += self._proposer.on_tick(now_ms, unreachable)
+        out += self.proposer.on_tick(now_ms, unreachable)
         out += self._recovery.on_tick(now_ms, unreachable)
         out += self._spare.on_tick(self._ring, unreachable)
         out += self._gc.on_tick(now_ms, unreachable)
         return self._route_local(out)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
-        self._proposer.on_reconnected(unreachable)
+        self.proposer.on_reconnected(unreachable)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        return self._route_local([*self._proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
+        return self._route_local([*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -201,6 +204,8 @@ class ExactOwner:
 
     def _perform(self, to: ReplyTo, message: AcceptorRequest, now_ms: int) -> list[Effect]:
         match message:
+            case Accept():
+                return self.proposer.on_accept(to, message, now_ms)
             case Vote():
                 return self.acceptor.on_vote(to, message, now_ms)
             case RecoverRegisters():
@@ -216,13 +221,15 @@ class ExactOwner:
     def _on_reply(
         self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
+        if isinstance(request, Accept):
+            return self.proposer.on_accepted(node, request, reply, now_ms)
         if isinstance(request, RecoverRegisters):
             if self._spare.has_sent(request):
                 return [*self._spare.on_peer(request, reply)]
             return self._recovery.on_peer(node, request, reply, now_ms)
-        if self._proposer.has_sent(request):
-            return self._proposer.on_peer(node, request, reply, now_ms)
-        self._proposer.now_ms = max(self._proposer.now_ms, now_ms)  # the time of its own votes
+        if self.proposer.has_sent(request):
+            return self.proposer.on_peer(node, request, reply, now_ms)
+        self.proposer.now_ms = max(self.proposer.now_ms, now_ms)  # the time of its own votes
         if isinstance(request, ListBallots | SetCutoff):
             return self.compactor.on_peer(node, request, reply)
         out = self._remover.on_peer(node, request, reply)
@@ -237,9 +244,9 @@ class ExactOwner:
             if isinstance(effect, Send) and effect.node == self._me:
                 assert isinstance(effect.message, AcceptorRequest)
                 caller = LocalCaller(effect.message)
-                waiting.extend(self._perform(caller, effect.message, self._proposer.now_ms))
+                waiting.extend(self._perform(caller, effect.message, self.proposer.now_ms))
             elif isinstance(effect, Reply) and isinstance(effect.to, LocalCaller):
-                request, now_ms = effect.to.request, self._proposer.now_ms
+                request, now_ms = effect.to.request, self.proposer.now_ms
                 assert self.has_sent(request) and not isinstance(effect.message, Frames)
                 waiting.extend(self._on_reply(self._me, request, effect.message, now_ms))
             else:

@@ -7,7 +7,7 @@ the ids of applied operations, so the retry applies none of them twice.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TypeGuard
@@ -23,10 +23,16 @@ from dynamo_ray.core.exact.content import (
     expired,
     is_ahead,
     pruned,
+    remaining_ms,
 )
 from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.registers import KeyRef
-from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
+from dynamo_ray.core.exact.requests import (
+    CLOCK_AHEAD,
+    PendingOperation,
+    PendingRequest,
+    operation_at,
+)
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Send, Wake
 from dynamo_ray.core.messages.exact import ExactDone, Operate
@@ -121,12 +127,22 @@ class Proposer:
         refused: Mapping[int, Refused] = NONE_REFUSED,
     ) -> list[Effect]:
         self.now_ms = now_ms
-        waiting = pending_operations(to, message, expires_ms)
-        if not waiting:
+        if not message.keys:
             return [Reply(to, ExactDone([], [], [], []))]
-        places = list(zip(message.partitions, message.keys, strict=True))
+        request = PendingRequest(to, message, expires_ms)
+        return self._enqueue(request, message, range(len(message.keys)), refused)
+
+    def _enqueue(
+        self,
+        request: PendingRequest,
+        message: Operate,
+        rows: Sequence[int],
+        refused: Mapping[int, Refused] = NONE_REFUSED,
+    ) -> list[Effect]:
+        places = [(message.partitions[row], message.keys[row]) for row in rows]
         out: list[Effect] = []
-        for row, (place, one) in enumerate(zip(places, waiting, strict=True)):
+        for row, place in zip(rows, places, strict=True):
+            one = PendingOperation(request, row, operation_at(message, row))
             if is_ahead(one.operation.id, self.wall_ms):
                 out += one.fail(Code.EXPIRED, 0, 0, CLOCK_AHEAD, self.wall_ms)
             elif row in refused:
@@ -225,7 +241,7 @@ class Proposer:
 
     def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:
         queue = self._queues.get(place)
-        if not queue or place in self._rounds:
+        if not queue or self.is_running(place):
             return
         self._expire(queue, out)
         reachable = self._ring.copies
@@ -382,9 +398,7 @@ class Proposer:
             if after is not content:
                 current.applied.append(one)
                 content = after
-            had_ms = age_ms if content.since == before.since else 0
-            left_ms = max(1, content.ttl_ms - had_ms) if content.ttl_ms else 0
-            current.results.append((one, answer, left_ms))
+            current.results.append((one, answer, remaining_ms(before, content, age_ms)))
         assert content.version >= before.version, "version numbers never go back"
         current.content = pruned(content) if current.applied else content
         return current.content

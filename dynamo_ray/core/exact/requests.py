@@ -89,10 +89,6 @@ class PendingOperation:
         return self.request.on_failure(Failure(self.row, code, 0, 0, TOO_OLD), clock)
 
 
-def pending_operations(to: ReplyTo, message: Operate, expires_ms: int) -> list[PendingOperation]:
-    request = PendingRequest(to, message, expires_ms)
-    columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
-    return [
-        PendingOperation(request, row, ExactOperation(*fields, message.settled_ms, message.again))
-        for row, fields in enumerate(zip(*columns, strict=True))
-    ]
+def operation_at(message: Operate, row: int) -> ExactOperation:
+    write = message.kinds[row], message.values[row], message.conditions[row], message.ttls_ms[row]
+    return ExactOperation(*write, message.ids[row], message.settled_ms, message.again)

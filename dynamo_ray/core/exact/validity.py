@@ -5,17 +5,24 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 
-from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
 from dynamo_ray.core.exact.ballots import (
     ACCEPTOR_ID_BYTES,
+    BALLOT_TAIL_BYTES,
     encode_register,
-    make_ballot,
     split_register,
 )
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
 from dynamo_ray.core.exact.metadata import SLOT, Watermark, decode_meta
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.paxos import Ballots, ListBallots, SetCutoff, Vote, Voted
+from dynamo_ray.core.messages.paxos import (
+    Accept,
+    Accepted,
+    Ballots,
+    ListBallots,
+    SetCutoff,
+    Vote,
+    Voted,
+)
 from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 CORRUPT = Refused(
@@ -24,11 +31,12 @@ CORRUPT = Refused(
     " `dynamo-ray data verify`",
 )
 _WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before the promised ballot
-_BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the acceptor ids
 
 
 def is_valid_request(request: AcceptorRequest) -> bool:
     """Return whether the contents, ballots and watermarks in a Paxos request are well-formed."""
+    if isinstance(request, Accept):
+        return _is_valid_accept(request)
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
         return has_contents and all(map(_is_valid_ballot, request.following, request.acceptor_ids))
@@ -39,6 +47,8 @@ def is_valid_request(request: AcceptorRequest) -> bool:
 
 def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
     """Return whether an acceptor's reply is well-formed, so that no corrupt data is stored."""
+    if isinstance(reply, Accepted):
+        return not reply.refused or (isinstance(request, Accept) and _fits_accept(reply, request))
     if isinstance(reply, Voted):
         return isinstance(request, Vote) and _is_valid_voted(reply, request.acceptor_ids)
     if isinstance(reply, Ballots):
@@ -53,6 +63,25 @@ def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
         return is_intact and (not meta or _is_valid_meta(meta))
     except struct.error:
         return False
+
+
+def _is_valid_accept(request: Accept) -> bool:
+    columns = request.keys, request.partitions, request.ballots, request.contents, request.bases
+    return (
+        len({*map(len, columns)}) == 1
+        and all(request.keys)
+        and all(map(_is_valid_content, request.contents))
+        and len(request.following) == BALLOT_TAIL_BYTES
+        and all(ballot[-BALLOT_TAIL_BYTES:] < request.following for ballot in request.ballots)
+    )
+
+
+def _fits_accept(reply: Accepted, request: Accept) -> bool:
+    return (
+        len(reply.refused) == len(reply.acceptor_ids) == len(reply.promised)
+        and all(at in range(len(request.keys)) for at in reply.refused)
+        and all(map(_is_valid_ballot, reply.promised, reply.acceptor_ids))
+    )
 
 
 def _is_valid_voted(reply: Voted, ids: Sequence[bytes]) -> bool:
@@ -97,7 +126,7 @@ def _fits(accepted: bytes, content: bytes) -> bool:
 
 
 def _is_valid_ballot(ballot: bytes, ids: bytes) -> bool:
-    return not ballot or len(ballot) == len(ids) + _BALLOT_TAIL_BYTES
+    return not ballot or len(ballot) == len(ids) + BALLOT_TAIL_BYTES
 
 
 def _is_valid_watermark(watermark: bytes, ids: bytes) -> bool:

@@ -44,6 +44,8 @@ class Level(IntEnum):
     """More operations on exact keys, such as renewals and waits (since release 0.7)."""
     CUTOFFS = 9
     """Tombstones of exact keys are removed while an owner is down (since release 0.7)."""
+    BULK_ROUNDS = 10
+    """Owners accept all exact writes of a request in one Paxos round (since release 0.7)."""
 
 
 LATEST = max(Level)

@@ -16,12 +16,12 @@ from collections.abc import Collection
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Refused
-from dynamo_ray.core.messages.paxos import Forget, Vote
+from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import Confirm, Reap
 from dynamo_ray.core.messages.unions import CoordinatorRequest, NodeRequest
 
-_Keyed = CoordinatorRequest | Vote | Forget  # these have a partition for each key
+_Keyed = CoordinatorRequest | Accept | Vote | Forget  # these have a partition for each key
 
 ANY_EPOCH = b""
 OTHER_EPOCH = Refused(
@@ -74,7 +74,7 @@ def check_epoch(
             return OTHER_EPOCH
     elif any(partition_epoch != epoch for partition_epoch in map(ring.epoch_of, partitions)):
         return OTHER_EPOCH
-    writes = isinstance(message, Mint | Merge | Vote | Operate | Forget)
+    writes = isinstance(message, Mint | Merge | Accept | Vote | Operate | Forget)
     if closed and writes and not closed.isdisjoint(partitions):
         return CLOSED
     return None

@@ -62,6 +62,33 @@ class KeyVote(NamedTuple):
 
 
 @value
+class Accept:
+    """A proposer's request that an owner accept new contents for many keys (core/exact/bulk.py)."""
+
+    KIND: ClassVar[int] = 94
+    following: bytes  # the counter and node id of the ballots to promise for the next writes
+    keys: Sequence[bytes]
+    partitions: Sequence[int]
+    ballots: Sequence[bytes]
+    contents: Sequence[bytes]
+    # None if a majority has promised the ballot. Otherwise the proposer's own accepted ballot.
+    bases: Sequence[bytes | None]
+
+
+@value
+class Accepted:
+    """An owner's reply to an Accept, which lists only refused keys. It is sent after the fsync."""
+
+    KIND: ClassVar[int] = 95
+    refused: Sequence[int]  # indexes into the request's keys
+    acceptor_ids: Sequence[bytes]
+    promised: Sequence[bytes]
+
+
+ALL_ACCEPTED = Accepted((), (), ())
+
+
+@value
 class RecoverRegisters:
     """A request for a page of a peer's Paxos state, from an acceptor that has lost its own.
 

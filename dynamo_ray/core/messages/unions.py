@@ -19,6 +19,8 @@ from dynamo_ray.core.messages.messages import (
     Traced,
 )
 from dynamo_ray.core.messages.paxos import (
+    Accept,
+    Accepted,
     Ballots,
     CutoffSet,
     Forget,
@@ -58,7 +60,7 @@ from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 
 DataRequest = Mint | Merge | Fetch
 """A read or write of ordinary keys."""
-AcceptorRequest = Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
+AcceptorRequest = Accept | Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
 """The messages that the owners of exact keys send to each other."""
 ExactRequest = AcceptorRequest | Operate | FetchExact | TransferRegisters
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
@@ -67,7 +69,7 @@ CoordinatorRequest = DataRequest | Operate | FetchExact
 """The requests that a coordinator sends to the owners of a client's keys."""
 NodeRequest = DataRequest | ExactRequest | RepairRequest | Copy | Scan | Range
 
-AcceptorReply = Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
+AcceptorReply = Accepted | Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
 ExactReply = AcceptorReply | ExactDone | FetchedExact | RegistersTransferred | Notices
 RepairReply = Compared | SubtreeDigests | Enumerated | Confirmed | Offered | TransferCommitted
 PageReply = Copied | Scanned | Ranged

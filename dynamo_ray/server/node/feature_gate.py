@@ -27,12 +27,14 @@ class NodeFeatureNegotiation(FeatureNegotiation):
         self._log, self._start_voting = log, start_voting
         self._is_gated = log.storage.is_held_back
         self._is_saving = False
+        self._checked: object = None  # the placement for which bulk rounds were last decided
         if self._is_gated:
             log.node.replica.delta_threshold = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
         """Enable features that old releases lack, once every node's release supports them."""
         if not self._is_gated:
+            self._enable_bulk_rounds()
             self._enable_compactions()
             return
         super().on_tick()
@@ -46,6 +48,13 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             self._log.node.replica.delta_threshold = DELTA_THRESHOLD
             self._start_voting()
         self._is_gated = not is_saved
+
+    def _enable_bulk_rounds(self) -> None:
+        # They change nothing on disk, so they simply stop if a node returns to its old release.
+        exact, placement = self._log.node.exact, self._server.placement
+        if exact is not None and placement is not self._checked:
+            exact.proposer.is_enabled = self.nodes_support(Level.BULK_ROUNDS)
+            self._checked = placement
 
     def _enable_compactions(self) -> None:
         # The level is recorded only on first need, because it rules out a downgrade.

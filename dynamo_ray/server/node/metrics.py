@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
-from dynamo_ray.core.messages.paxos import Vote
+from dynamo_ray.core.messages.paxos import Accept, Vote
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.watches import Notices
 from dynamo_ray.core.metrics.families import Rows
@@ -17,7 +17,7 @@ from dynamo_ray.process import runtime
 
 MINT, MERGE, FETCH = FAST = "mint", "merge", "fetch"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
-_KINDS |= {Range: "range", Operate: "operate", Vote: "vote", FetchExact: FETCH}
+_KINDS |= {Range: "range", Operate: "operate", Vote: "vote", Accept: "vote", FetchExact: FETCH}
 DELIVERY, UPKEEP = "delivery", "upkeep"
 # Export these refusal counters as 0 from the start, so that Prometheus sees the first increment.
 _BASE_CODES = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)

@@ -31,6 +31,7 @@ from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_f
 from dynamo_ray.core.messages.epochs import check_epoch
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
+from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
@@ -61,6 +62,7 @@ from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
+UNSENT = Refused(Code.NOT_READY, "the node is not connected; try another node")
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 
 
@@ -228,6 +230,8 @@ class NodeServer(Member):
     def _send(self, node: bytes, message: Any, epoch: bytes) -> None:
         def on_end(answer: Any) -> None:
             reply = None if isinstance(answer, Failure) else answer
+            if answer is Failure.UNSENT and isinstance(message, Accept):
+                reply = UNSENT  # so that its writes can fail as "not applied"
             self.perform(self.node.on_peer(node, message, reply, monotonic_ms()))
 
         ask(self.peers.get(node), message, epoch, self.settings.times.peer_s, on_end)

@@ -13,6 +13,7 @@ from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
+    Accept,
     Forget,
     ListBallots,
     RecoverRegisters,
@@ -38,6 +39,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     FetchExact.KIND: Level.QUORUM_READS,
     **dict.fromkeys([ClientPoll.KIND, Poll.KIND], Level.MORE_EXACT),
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
+    Accept.KIND: Level.BULK_ROUNDS,
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys

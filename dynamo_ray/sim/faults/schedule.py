@@ -42,7 +42,7 @@ POINTS = (
 )
 _REGISTER_PAGES = ("RecoverRegisters", "RecoveredRegisters", "TransferRegisters")
 EXACT_POINTS = (
-    ("n", ("Operate", "Vote", "Voted", "voted", "noted", *_REGISTER_PAGES)),
+    ("n", ("Operate", "Vote", "Voted", "Accept", "Accepted", "voted", "noted", *_REGISTER_PAGES)),
     ("c", ("ClientExact", "ExactDone")),
 )
 EXACT_POINTS_MAX = 4

@@ -31,6 +31,7 @@ class Stage(World):
     """A scripted cluster with N owners of one partition (n0, n1, ...) and two spare nodes."""
 
     slow_disks: Set[int] = frozenset()
+    has_bulk_rounds = False
     is_quiet = False
     """No member tells another what it knows of all."""
 

@@ -49,7 +49,7 @@ def compact_without_n2(stage) -> None:
 def compact_now(stage, by: int, without: int) -> None:
     """Run a compaction whose cutoff exceeds the ballots of the owner that it leaves out."""
     node = stage.nodes[by]
-    node.owner._proposer.on_promised(stage.nodes[without].owner.acceptor.register(0, b"k").promised)
+    node.owner.proposer.on_promised(stage.nodes[without].owner.acceptor.register(0, b"k").promised)
     away = frozenset({stage.nodes[without].node})
     node.do(node.owner._route_local(node.owner.compactor.begin(0, away)))
     stage.go(50)

@@ -97,7 +97,7 @@ class Node:
 
     def operate(self, which: int, kind: Kind, value: bytes | None = None) -> None:
         """Start a client operation with a higher ballot than the earlier operations had."""
-        self.owner._proposer._number = 10 * which
+        self.owner.proposer._number = 10 * which
         id_ = b"" if kind is Kind.GET else ID + (value or b"-").ljust(3)
         request = Operate([b"k"], [0], [kind], [value], [None], [0], [id_])
         self.do(self.owner.on_request((CLIENT, which), request, NEVER_MS, 0))
@@ -189,7 +189,7 @@ class Node:
 
         Return () if the read can no longer finish, and Ellipsis if the value is still open.
         """
-        proposer = self.owner._proposer
+        proposer = self.owner.proposer
         for place, current in proposer._rounds.items():
             if [one.request.to for one in current.waiting] != [(CLIENT, READ)]:
                 continue
@@ -208,7 +208,7 @@ class Node:
         for call, (node, request) in list(self.calls.items()):
             if not self.waits_for(node, request):
                 del self.calls[call]
-        open_, proposer = {id(one) for _, one in self.calls.values()}, self.owner._proposer
+        open_, proposer = {id(one) for _, one in self.calls.values()}, self.owner.proposer
         proposer._open_requests = {
             at: one for at, one in proposer._open_requests.items() if at in open_
         }
@@ -222,7 +222,7 @@ class Node:
         if id(request) in self.owner._remover._batches:
             return True
         if isinstance(request, Vote):
-            proposer = self.owner._proposer
+            proposer = self.owner.proposer
             _, (one,), (step,), _ = proposer._open_requests[id(request)]
             is_current = proposer._rounds.get(one.place) is one and one.step is step
             return is_current and request.ballots == [one.ballot]
@@ -283,7 +283,7 @@ def packed(node: Node) -> bytes:
 
 def unpacked(given: bytes) -> Node:
     node: Node = Unpacker(io.BytesIO(given)).load()
-    proposer = node.owner._proposer
+    proposer = node.owner.proposer
     proposer._open_requests = {id(one[0]): one for one in proposer._open_requests.values()}
     return node
 
@@ -315,7 +315,7 @@ def frozen(one: Any) -> Any:
 def digest(node: Node) -> Any:
     """Return a hashable key that is equal for two nodes that will behave identically."""
     owner, view = node.owner, PLACEMENTS.index(node.placement)
-    machines = owner.registers, owner.acceptor, owner._proposer, owner._recovery
+    machines = owner.registers, owner.acceptor, owner.proposer, owner._recovery
     around = node.disk, node.log, node.calls, node.gift
     return node.number, view, node.starts, node.questions, *map(frozen, (*around, *machines))
 

@@ -95,6 +95,7 @@ class Node(Process):
         self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
         self.is_new, self.owner.compactor.is_enabled = False, True
+        self.owner.proposer.is_enabled = world.has_bulk_rounds
         self.owner.on_incarnation(world.unique(8))
         self.later(rng.uniform(1, TICK_MS), self.tick)
 
@@ -468,6 +469,7 @@ class World:
     """One random run: virtual time, the network, nodes, clients and faults."""
 
     weights = 3, 4, 1.5, 3  # of gets, puts, deletes and additions
+    has_bulk_rounds = True
     pauses_ms = 0, 1, 20, 100  # between a client's operations
 
     def __init__(

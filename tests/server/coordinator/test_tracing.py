@@ -125,7 +125,7 @@ def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
             await cluster.settled()
             # Nodes refuse exact keys until their next tick finds their peers reachable.
             exact = [node.node.exact for node in cluster.nodes.values()]
-            await until(lambda: not any(one._proposer._unreachable for one in exact))
+            await until(lambda: not any(one.proposer._unreachable for one in exact))
             traces = list[Trace]()
             channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             async with AsyncClient(Session([], None, {"here": channel})) as client:

@@ -272,7 +272,7 @@ def test_paxos_promise_is_kept_after_its_empty_register_is_garbage_collected(
             node = cluster.nodes["n1"]
             acceptor = node.node.exact.acceptor
             acceptor_ids = acceptor.meta(0).acceptor_ids
-            ballot = node.node.exact._proposer.next_ballot(acceptor_ids)
+            ballot = node.node.exact.proposer.next_ballot(acceptor_ids)
             prepare = Vote([b"key"], [0], [acceptor_ids], [ballot], [None], [b""], [b""])
             node.perform(node.node.exact.on_request(None, prepare, 0, 0)[:1])
             await asyncio.sleep(RETENTION_S - 0.2)

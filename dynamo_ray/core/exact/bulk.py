@@ -1,0 +1,232 @@
+"""Bulk rounds: one Paxos accept for all writes of a request, with one message to each owner.
+
+    Operate ──► proposals (bulk_rules.py) ──► Accept ──► a majority has accepted all ──► ExactDone
+       │                                         │
+       └─ other operations ──► `Proposer` ◄──────┘ refused, timed out, or the owners changed
+
+The proposer accepts conditional ballots only after another owner has. Otherwise an outdated base
+would get the highest ballot, and a later prepare would lose an acknowledged write.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.bulk_rules import BulkRules, Prepared, ProposerState
+from dynamo_ray.core.exact.content import Result
+from dynamo_ray.core.exact.proposer import (
+    MAX_PREPARED,
+    NONE_REFUSED,
+    UNRESPONSIVE_MS,
+    PaxosRound,
+    Proposer,
+)
+from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.requests import PendingOperation, PendingRequest, operation_at
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.effects import Effect, LocalCaller, Reply, ReplyTo, Send
+from dynamo_ray.core.messages.exact import ExactDone, Operate, Outcome
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import Accept, Accepted
+from dynamo_ray.core.messages.unions import PeerResult
+
+# An owner that refuses a request with one of these codes has not voted on it.
+NOT_VOTED = frozenset(
+    {Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST, Code.NO_MEMORY}
+)
+DONE = int(Outcome.DONE)
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class BulkRound:
+    to: ReplyTo
+    message: Operate
+    expires_ms: int
+    began_ms: int
+    # These four have an entry for each key of the round.
+    rows: Sequence[int]  # in `message`
+    places: Sequence[KeyRef]
+    prepared: Sequence[Prepared]
+    done: ExactDone
+    waits_for: set[bytes]
+    needed: int  # how many more owners must accept all keys
+    asked: int  # how many owners have got the Accept
+    has_own_vote: bool = False
+    refusals: tuple[Sequence[int], ...] = ()  # the keys that each failed owner surely refused
+    request: PendingRequest | None = None  # set if `message` also has operations outside the round
+
+
+class BulkProposer(Proposer):
+    """A proposer that runs the usual writes in bulk rounds, and all else in a round per key."""
+
+    def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
+        super().__init__(me, acceptor, ring, page_bytes)
+        self.is_enabled = False
+        """Whether all nodes have the feature level for bulk rounds."""
+        self.rules = BulkRules()
+        self._bulks: dict[bytes, BulkRound] = {}  # by `Accept.following`
+        self._in_bulk: set[KeyRef] = set()
+
+    @property
+    def in_flight(self) -> int:
+        return super().in_flight + len(self._in_bulk)
+
+    def is_running(self, place: KeyRef) -> bool:
+        return place in self._rounds or place in self._in_bulk
+
+    def on_operate(
+        self,
+        to: ReplyTo,
+        message: Operate,
+        expires_ms: int,
+        now_ms: int,
+        refused: Mapping[int, Refused] = NONE_REFUSED,
+    ) -> list[Effect]:
+        self.now_ms = now_ms
+        is_usual = message.keys and not (refused or message.again) and now_ms < expires_ms
+        out = self._begin_bulk(to, message, expires_ms) if self.is_enabled and is_usual else []
+        return out or super().on_operate(to, message, expires_ms, now_ms, refused)
+
+    def on_accept(self, to: ReplyTo, message: Accept, now_ms: int) -> list[Effect]:
+        """Vote on any owner's bulk round, and reply to `to` once the votes are fsynced."""
+        registers = self._acceptor.registers
+        rows, reply = self.rules.vote(self._acceptor, message, now_ms)
+        changed = [registers.put(rows)] if rows else []
+        return [*changed, *registers.reply_after_all(to, reply)]
+
+    def on_accepted(
+        self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
+        """Count the reply of the owner `node` to a bulk round, which is None if it was lost."""
+        self.now_ms = max(self.now_ms, now_ms)
+        if not isinstance(reply, Accepted) or reply.refused:
+            return self._on_not_accepted(node, request, reply)
+        bulk = self._bulks.get(request.following)
+        if bulk is None:
+            return []
+        bulk.waits_for.remove(node)
+        bulk.needed -= 1
+        if bulk.needed == 0:
+            return self._finish(self._bulks.pop(request.following))
+        return [] if bulk.has_own_vote else self._vote_too(bulk, request)
+
+    def on_ring(self, ring: Ring, owned: frozenset[int]) -> list[Effect]:
+        out = [effect for id_ in list(self._bulks) for effect in self._abandon(id_)]
+        return out + super().on_ring(ring, owned)
+
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        self.now_ms = max(self.now_ms, now_ms)
+        out: list[Effect] = []
+        for id_, bulk in list(self._bulks.items()):
+            # An owner that refused, or was left out as unreachable, may be able to vote by now.
+            lacks_owner = len(bulk.waits_for) - bulk.needed < self._ring.copies - self.quorum
+            is_stuck = lacks_owner and now_ms - bulk.began_ms > UNRESPONSIVE_MS
+            is_lost = len(bulk.waits_for - unreachable) < bulk.needed
+            if is_stuck or is_lost or bulk.expires_ms <= now_ms:
+                out += self._abandon(id_)
+        return out + super().on_tick(now_ms, unreachable)
+
+    def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect]:
+        """Begin a request with a bulk round, or return [] if no operation qualifies for one."""
+        me, quorum, now_ms = self._me, self.quorum, self.now_ms
+        owners = self._ring.owners(message.partitions[0])
+        others = [node for node in owners if node != me and node not in self._unreachable]
+        if len(others) + 1 < quorum or me not in owners:
+            return []
+        conditional = self.next_ballot(b"") if quorum <= 2 else b""
+        following = self.next_ballot(b"")
+        keys = self._prepared, self._rounds, self._in_bulk
+        state = ProposerState(*keys, conditional, following, now_ms, self.wall_ms, self._page_bytes)
+        proposals = self.rules.propose(self._acceptor, message, _unique_rows(message.keys), state)
+        if not proposals:
+            return []
+        columns = zip(*proposals, strict=True)
+        rows, places, prepared, *sent, versions, values, left_ms, clocks = columns
+        accept = Accept(following, *sent)
+        done = ExactDone(
+            [DONE] * len(rows), list(versions), list(values), list(left_ms), max(clocks)
+        )
+        votes = {me, *others}, quorum, len(others)
+        bulk = BulkRound(to, message, expires_ms, now_ms, rows, places, prepared, done, *votes)
+        self._bulks[following] = bulk
+        self._in_bulk.update(places)
+        out: list[Effect] = [Send(node, accept) for node in others]
+        if self._may_vote_first(accept):
+            out += self._vote_too(bulk, accept)
+        if len(rows) < len(message.keys):
+            bulk.request = PendingRequest(to, message, expires_ms)
+            rest = sorted(set(range(len(message.keys))).difference(rows))
+            out += self._enqueue(bulk.request, message, rest)
+        return out
+
+    def _may_vote_first(self, accept: Accept) -> bool:
+        return accept.bases.count(None) == len(accept.bases) or self.quorum == 1
+
+    def _vote_too(self, bulk: BulkRound, sent: Accept) -> list[Effect]:
+        """Accept a round's keys at this node, now that a majority has promised all ballots."""
+        bulk.has_own_vote, bulk.asked = True, bulk.asked + 1
+        bases = [None] * len(sent.keys)
+        own = Accept(sent.following, sent.keys, sent.partitions, sent.ballots, sent.contents, bases)
+        return self.on_accept(LocalCaller(own), own, self.now_ms)
+
+    def _on_not_accepted(self, node: bytes, request: Accept, reply: PeerResult) -> list[Effect]:
+        out: list[Effect] = []
+        refused: Sequence[int] = ()
+        if isinstance(reply, Accepted):  # also if the round is over, so that the next one succeeds
+            refused = reply.refused
+            for at, ids, promised in zip(refused, reply.acceptor_ids, reply.promised, strict=True):
+                out += self._merge_acceptor_ids(request.partitions[at], ids)
+                self.on_promised(promised)
+        elif isinstance(reply, Refused) and reply.code in NOT_VOTED:
+            refused = range(len(request.keys))
+        if bulk := self._bulks.get(request.following):
+            bulk.waits_for.remove(node)
+            bulk.refusals += (refused,)
+            if len(bulk.waits_for) < bulk.needed:
+                out += self._abandon(request.following)
+        return out
+
+    def _finish(self, bulk: BulkRound) -> list[Effect]:
+        prepared, done = self._prepared, bulk.done
+        self._in_bulk.difference_update(bulk.places)
+        prepared.update(zip(bulk.places, bulk.prepared, strict=True))
+        for _ in range(len(prepared) - MAX_PREPARED):
+            prepared.popitem(last=False)
+        out: list[Effect] = []
+        if bulk.request is None:
+            out.append(Reply(bulk.to, done))
+        else:
+            for at, row in enumerate(bulk.rows):
+                result = Result(Outcome.DONE, done.versions[at], done.values[at])
+                out += bulk.request.on_result(row, result, done.left_ms[at], done.clock)
+        if self._queues:
+            for place in filter(self._queues.get, bulk.places):
+                self._begin_next(place, out)
+            out += self._flush()
+        return out
+
+    def _abandon(self, id_: bytes) -> list[Effect]:
+        """End a bulk round, and retry each of its writes with a prepare under a new ballot."""
+        bulk = self._bulks.pop(id_)
+        self._in_bulk.difference_update(bulk.places)
+        request = bulk.request or PendingRequest(bulk.to, bulk.message, bulk.expires_ms)
+        refusals = Counter(at for refused in bulk.refusals for at in set(refused))
+        out: list[Effect] = []
+        for at, (row, place) in enumerate(zip(bulk.rows, bulk.places, strict=True)):
+            assert place not in self._rounds, "a key is in one round at a time"
+            is_proposed = refusals[at] < bulk.asked
+            write = PendingOperation(request, row, operation_at(bulk.message, row), is_proposed)
+            self._rounds[place] = PaxosRound(place, [write])
+            self._pause(self._rounds[place], out)
+        return list(dict.fromkeys(out))  # the keys share one timer
+
+
+def _unique_rows(keys: Sequence[bytes]) -> Sequence[int]:
+    """Return the indexes of the keys that occur once. A repeated key gets one round of its own."""
+    if len(set(keys)) == len(keys):
+        return range(len(keys))
+    counts = Counter(keys)
+    return [row for row, key in enumerate(keys) if counts[key] == 1]

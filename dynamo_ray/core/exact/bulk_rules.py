@@ -1,0 +1,185 @@
+"""The rules for each key of a bulk round (bulk.py): what to propose, and whether to accept it.
+
+A write skips the Paxos prepare if its ballot is safe in one of two ways:
+
+- *Prepared*: a majority promised the ballot along with the key's previous write.
+- *Conditional*: a majority has at most two owners. The proposer promises the ballot itself, and
+  computes the new content from its own register, whose accepted ballot is the *base*. Another
+  owner promises and accepts in one step, if a prepare at both owners would have found that base.
+
+native/exact/ implements the same rules in C. This module is their specification.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import NamedTuple
+
+from dynamo_ray.core.exact.acceptor import Acceptor, Row
+from dynamo_ray.core.exact.ballots import (
+    BALLOT_TAIL_BYTES,
+    NO_BALLOT,
+    NO_NODE_ID,
+    Register,
+    encode_register,
+    has_acceptor_ids,
+)
+from dynamo_ray.core.exact.content import (
+    ENTRY,
+    TIME,
+    Content,
+    ExactOperation,
+    apply,
+    decode_content,
+    expired,
+    is_ahead,
+    pruned,
+    remaining_ms,
+)
+from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
+from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.requests import operation_at
+from dynamo_ray.core.exact.validity import CORRUPT, is_valid_request
+from dynamo_ray.core.messages.exact import Kind, Operate
+from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+
+OVERWRITES = frozenset({Kind.PUT, Kind.SET, Kind.DELETE})
+BULK_KINDS = OVERWRITES | {Kind.ADD, Kind.EXPIRE, Kind.RENEW}
+MAX_BULK_IDS = 64  # a key with more stored ids is busy, and gains more from sharing its rounds
+Prepared = tuple[bytes, bytes]  # the ballot promised for a key's next write, and that of its last
+# A write in a bulk round: its row in the request, the key's place and Prepared; the key, partition,
+# ballot, content and base for the Accept; the version, value, ms left and clock for the client.
+Proposal = tuple[
+    int, KeyRef, Prepared, bytes, int, bytes, bytes, bytes | None, int, bytes | None, int, int
+]
+
+
+class ProposerState(NamedTuple):
+    """The state of a proposer on which the proposals of one bulk round depend."""
+
+    prepared: dict[KeyRef, Prepared]
+    in_rounds: Container[KeyRef]
+    in_bulk: Container[KeyRef]
+    conditional: bytes  # the counter and node id of conditional ballots; b"" if N is above 3
+    following: bytes  # those of the ballots that the owners promise for the next writes
+    now_ms: int
+    wall_ms: int
+    max_bytes: int
+
+
+class BulkRules:
+    def propose(
+        self, acceptor: Acceptor, message: Operate, rows: Sequence[int], state: ProposerState
+    ) -> list[Proposal]:
+        """Return proposals for those `rows` of a request that can skip the Paxos prepare.
+
+        Their prepared ballots are used up, and `acceptor` promises their conditional ballots. The
+        rows must have distinct keys.
+        """
+        proposals, size = list[Proposal](), 0
+        for row in rows:
+            if size <= state.max_bytes and (proposal := _propose(acceptor, message, row, state)):
+                proposals.append(proposal)
+                size += len(proposal[6])
+        return proposals
+
+    def vote(
+        self, acceptor: Acceptor, message: Accept, now_ms: int
+    ) -> tuple[list[Row], Accepted | Refused]:
+        """Return the registers that an owner must store, and its reply for after their fsync."""
+        if not is_valid_request(message):
+            return [], CORRUPT
+        rows, refusals = list[Row](), list[tuple[int, bytes, bytes]]()
+        columns = message.partitions, message.keys, message.ballots, message.contents, message.bases
+        for at, (partition, key, ballot, content, base) in enumerate(zip(*columns, strict=True)):
+            ids = ballot[:-BALLOT_TAIL_BYTES]
+            rows += acceptor.merge_acceptor_ids(partition, ids)
+            meta, register = acceptor.meta(partition), acceptor.register(partition, key)
+            may_vote = acceptor.votes_for(partition) and meta.acceptor_ids == ids
+            if may_vote and _may_accept(meta, register, ballot, content, base):
+                following = ids + message.following
+                rows.append((partition, key, encode_register(following, ballot, content)))
+                acceptor.age_ms(partition, key, content, now_ms, is_new=True)
+            else:
+                refusals.append((at, meta.acceptor_ids, register.promised))
+        return rows, Accepted(*map(list, zip(*refusals, strict=True))) if refusals else ALL_ACCEPTED
+
+
+def _may_accept(
+    meta: PartitionMeta, register: Register, ballot: bytes, content: bytes, base: bytes | None
+) -> bool:
+    if base is None:
+        return ballot >= register.promised
+    # A ballot is promised only once, and a prepare would find the later of the accepted ballots.
+    if ballot <= register.promised or (register.accepted or meta.cutoff) > base:
+        return False
+    is_written = base != NO_BALLOT and not base.endswith(NO_NODE_ID)  # a cutoff has no node id
+    return is_written or bool(register.accepted) or _follows_watermark(meta, content)
+
+
+def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
+    """Return whether a new key's content repeats no version or operation id of a removed key."""
+    new = decode_content(content)
+    return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
+
+
+def _propose(
+    acceptor: Acceptor, message: Operate, row: int, state: ProposerState
+) -> Proposal | None:
+    place = partition, key = message.partitions[row], message.keys[row]
+    operation = operation_at(message, row)
+    if operation.kind not in BULK_KINDS or is_ahead(operation.id, state.wall_ms):
+        return None
+    if place in state.in_rounds or place in state.in_bulk or not acceptor.votes_for(partition):
+        return None
+    meta, register = acceptor.meta(partition), acceptor.register(partition, key)
+    held = decode_content(register.content) if register.accepted else meta.watermark.content
+    age_ms = _observed_age_ms(acceptor, place, held, state.now_ms)
+    if age_ms is None or len(held.done) >= MAX_BULK_IDS * ENTRY.size:
+        return None
+    before = expired(held) if held.is_expired(age_ms) else held
+    after, result = apply(before, operation)
+    if after is before:  # a refusal or a stored result needs a majority's registers
+        return None
+
+    ballot, previous = state.prepared.get(place, (NO_BALLOT, NO_BALLOT))
+    base = None
+    if previous != register.accepted or not has_acceptor_ids(ballot, meta.acceptor_ids):
+        ballot, base = meta.acceptor_ids + state.conditional, register.accepted or meta.cutoff
+        # Other owners may have timed the value for longer, and only a prepare asks them.
+        if not state.conditional or (before.ttl_ms and _depends_on_expiry(operation)):
+            return None
+        if not _promise(acceptor, place, register, ballot):
+            return None
+    state.prepared.pop(place, None)
+    after = pruned(after)
+    (clock,) = TIME.unpack_from(max(after.forgotten, operation.id))
+    prepared = meta.acceptor_ids + state.following, ballot
+    answer = result.version, result.value, remaining_ms(before, after, age_ms), clock
+    return row, place, prepared, key, partition, ballot, after.to_bytes(), base, *answer
+
+
+def _observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: int) -> int | None:
+    """Return for how long this node has timed a value's TTL, or None if it could only estimate."""
+    if not held.ttl_ms:
+        return 0
+    since, seen_ms = acceptor.ttl_started_at.get(place, (b"", 0))
+    is_observed = since == held.since and seen_ms <= now_ms and not acceptor.is_estimated(place)
+    return now_ms - seen_ms if is_observed else None
+
+
+def _depends_on_expiry(operation: ExactOperation) -> bool:
+    is_blind = operation.kind in OVERWRITES and operation.condition is None
+    return not is_blind or operation.ttl_ms == KEEP_TTL
+
+
+def _promise(acceptor: Acceptor, place: KeyRef, register: Register, ballot: bytes) -> bool:
+    """Promise `ballot` and return True, if a restart would keep the promise without an fsync."""
+    registers, partition = acceptor.registers, place[0]
+    return (
+        register.promised < ballot <= acceptor.meta(partition).reserved
+        and (partition, META_KEY) not in registers.pending
+        and registers.promise(place, encode_register(ballot, register.accepted, register.content))
+    )
