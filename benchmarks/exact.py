@@ -1,4 +1,4 @@
-"""Compares linearizable (exact) keys with ordinary keys under strict quorums, and with Redis.
+"""Compares linearizable (exact) keys with ordinary keys under strict quorums, etcd and Redis.
 
     python -m benchmarks.exact [the options of floor.py]
 
@@ -9,13 +9,16 @@ Exact keys always wait for fsync. For a fair comparison, the cluster therefore u
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import itertools
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import median
 from typing import Any
 
 from benchmarks import floor, peers, report, workloads
+from benchmarks.etcd.members import connect_to_leader, three_members
 from benchmarks.store import Store
 from benchmarks.workloads import Workload
 from dynamo_ray.client.exact.api import AsyncExactKeys
@@ -32,7 +35,7 @@ WORKLOADS = [
 class Strict(Store):
     """The contestant that reads and writes ordinary keys with strict quorums."""
 
-    verbs: Sequence[str] = ("put_new", "put", "get")
+    verbs: Sequence[str] = (*workloads.VERBS, "put_new")
 
     def __init__(self, name: str = "strict request") -> None:
         super().__init__(name, durability="synced")
@@ -41,6 +44,13 @@ class Strict(Store):
     async def start(self) -> None:
         await super().start()
         self._client = self.client.with_options(strict=True)
+        assert self._cluster is not None
+        status = await asyncio.to_thread(self._cluster.status)
+        self._pids = [node.pid for node in status.nodes]
+        self._pids += [one["pid"] for one in status.coordinators]
+
+    def server_pids(self) -> list[int]:
+        return self._pids
 
     async def put_new(self, value: bytes) -> None:
         await self.put(new_key(self.numbers), value)
@@ -57,6 +67,9 @@ class StrictAgain(Strict):
     async def start(self) -> None:
         self._client = self._first.client
 
+    def server_pids(self) -> list[int]:
+        return self._first.server_pids()
+
     async def close(self) -> None:
         """Do nothing, because the shared cluster belongs to another contestant."""
 
@@ -66,7 +79,7 @@ class Exact:
 
     name = "exact key"
     in_flight = 1
-    verbs: Sequence[str] = ("put_new", "put", "get", "add")
+    verbs: Sequence[str] = (*workloads.VERBS, "put_new", "add")
     counter = b"counter"
     _keys: AsyncExactKeys
 
@@ -77,6 +90,9 @@ class Exact:
 
     async def start(self) -> None:
         self._keys = self._cluster.client.exact
+
+    def server_pids(self) -> list[int]:
+        return self._cluster.server_pids()
 
     async def put(self, key: bytes, value: bytes) -> None:
         await self._keys.put(key, value)
@@ -128,13 +144,16 @@ class RedisSynced(peers.RedisHiredis):
     """The Redis contestant with an fsync for every write, on both the master and the replicas."""
 
     name = "Redis, fsync always"
-    verbs: Sequence[str] = ("put_new", "put", "get", "add")
+    verbs: Sequence[str] = (*workloads.VERBS, "put_new", "add")
     counter = b"counter"
     fsync = "always"
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
         self.added = 0
+
+    def server_pids(self) -> list[int]:
+        return self._servers.pids()
 
     async def put_new(self, value: bytes) -> None:
         is_new = await self.acknowledged("SET", new_key(self._numbers), value, "NX")
@@ -143,6 +162,50 @@ class RedisSynced(peers.RedisHiredis):
     async def add(self, _: bytes) -> None:
         await self.acknowledged("INCR", self.counter)
         self.added += 1
+
+
+class Etcd:
+    """The etcd contestant: three members with default settings, and a client of their leader."""
+
+    name = "etcd"
+    in_flight = 1
+    verbs: Sequence[str] = (*workloads.VERBS, "put_new")
+
+    async def start(self) -> None:
+        self._numbers = itertools.count()
+        with contextlib.ExitStack() as stack:
+            self._members = stack.enter_context(three_members())
+            _, self.client = await connect_to_leader(self._members)
+            stack.callback(self.client.close)
+            self._closing = stack.pop_all()
+
+    def server_pids(self) -> list[int]:
+        return [member.pid for member in self._members.values()]
+
+    async def put(self, key: bytes, value: bytes) -> None:
+        await self.client.put(key, value)
+
+    async def put_new(self, value: bytes) -> None:
+        is_new = await self.client.put_if_absent(new_key(self._numbers), value)
+        assert is_new, "etcd's transaction failed because the supposedly new key already exists"
+
+    async def get(self, key: bytes) -> bytes | None:
+        return await self.client.get(key)
+
+    async def put_many(self, mapping: Mapping[bytes, bytes]) -> None:
+        await self.client.put_many(mapping)
+
+    async def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return await self.client.get_many(keys)
+
+    async def check_leader(self) -> str:
+        """Assert that the client's member still leads; return a summary."""
+        release, is_leader = await self.client.status()
+        assert is_leader, "etcd has changed its leader; try again on a less busy machine"
+        return f"etcd {release} was measured at its leader"
+
+    async def close(self) -> None:
+        self._closing.close()
 
 
 def new_key(numbers: itertools.count[int]) -> bytes:
@@ -160,6 +223,20 @@ async def check_sum(contestant: Any) -> str:
     return f"{contestant.name} counted all of {found:,} additions"
 
 
+def beside_etcd(results: Mapping[tuple[str, str], Sequence[report.Round]]) -> Iterator[str]:
+    """Yield a line with the ratios of exact keys to etcd for each workload that both have run."""
+    for workload in WORKLOADS:
+        ours, theirs = (results.get((workload.name, one.name)) for one in (Exact, Etcd))
+        if not ours or not theirs:
+            continue
+        cells = [
+            f"{report.HEADINGS[name]} × {median(found):.2f} ({min(found):.2f} … {max(found):.2f})"
+            for name in ("p50_ms", "keys_per_s", "servers_us")
+            if (found := report.ratios(ours, theirs, name))
+        ]
+        yield f"exact key ÷ etcd, {workload.name}: {', '.join(cells)}"
+
+
 async def run(
     contestants: Sequence[workloads.Contestant], options: argparse.Namespace, baseline: str
 ) -> tuple[list[dict[str, Any]], list[str]]:
@@ -172,6 +249,8 @@ async def run(
             started, chosen, space, rounds=options.rounds, seconds=options.seconds, say=floor.say
         )
         notes += [await check_sum(one) for one in started if "add" in one.verbs]
+        notes += [await one.check_leader() for one in started if isinstance(one, Etcd)]
+    notes += beside_etcd(results)
     lines = report.summarise(results, baseline)
     return report.ordered(lines, [w.name for w in chosen], [c.name for c in started]), notes
 
@@ -180,7 +259,7 @@ def main(argv: Sequence[str] | None = None) -> list[dict[str, Any]]:
     """Run the exact-key benchmark, print the results, and return them."""
     options = floor.options_of(argv)
     strict = Strict()
-    others = [StrictAgain(strict), Exact(strict), ExactApart(strict), RedisSynced()]
+    others = [StrictAgain(strict), Exact(strict), ExactApart(strict), Etcd(), RedisSynced()]
     chosen = [strict, *(one for one in others if floor.wanted(one.name, options.only))]
     return floor.told(run(chosen, options, strict.name), options, strict.name)
 

@@ -234,9 +234,12 @@ class RedisServers:
         self._running[port] = subprocess.Popen(
             ["redis-server", *options, *place],
             stdout=subprocess.DEVNULL,
-            preexec_fn=_end_with_parent,
+            preexec_fn=end_with_parent,
         )
         until(lambda: _listening(port), "redis-server to listen")
+
+    def pids(self) -> list[int]:
+        return [server.pid for server in self._running.values()]
 
     def kill(self, port: int) -> None:
         """Send SIGKILL to the server on `port`."""
@@ -266,7 +269,7 @@ def require_redis(hiredis: bool) -> None:
         raise Missing("pip install hiredis")
 
 
-def _end_with_parent() -> None:
+def end_with_parent() -> None:
     """Make Linux send this process SIGTERM when its parent dies, so that no server is orphaned."""
     pr_set_pdeathsig = 1
     with contextlib.suppress(OSError, AttributeError):

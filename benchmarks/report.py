@@ -19,15 +19,16 @@ from rich.console import Console
 from rich.table import Table
 
 PERCENTILES = {"p50_ms": 500, "p99_ms": 990, "p999_ms": 999}  # in thousandths, to avoid rounding
-FIGURES = (*PERCENTILES, "keys_per_s", "processor_us")
+FIGURES = (*PERCENTILES, "keys_per_s", "servers_us", "client_us")
 HEADINGS = {
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
     "p999_ms": "p99.9 ms",
     "keys_per_s": "keys/s",
-    "processor_us": "cpu µs/key",
+    "servers_us": "servers' cpu µs/key",
+    "client_us": "client's cpu µs/key",
 }
-TABLE_WIDTH = 146
+TABLE_WIDTH = 180
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,8 @@ class Round:
     latencies_s: tuple[float, ...]
     elapsed_s: float
     keys_per_call: int = 1
-    processor_s: float = 0.0  # CPU time of client and servers, or 0 if unknown
+    servers_s: float = 0.0  # CPU time, or 0 if unknown
+    client_s: float = 0.0
 
     @property
     def keys(self) -> int:
@@ -65,18 +67,20 @@ def percentile(latencies: Sequence[float], thousandths: int) -> float | None:
 def figure_of(taken: Round, name: str) -> float | None:
     if name == "keys_per_s":
         return taken.keys_per_s
-    if name == "processor_us":
-        return taken.processor_s / taken.keys * 1e6 if taken.processor_s and taken.keys else None
+    if name in ("servers_us", "client_us"):
+        cpu_s = taken.servers_s if name == "servers_us" else taken.client_s
+        return cpu_s / taken.keys * 1e6 if cpu_s and taken.keys else None
     found = percentile(taken.latencies_s, PERCENTILES[name])
     return None if found is None else found * 1000
 
 
 def pool(rounds: Sequence[Round]) -> Round:
     latencies = tuple(latency for taken in rounds for latency in taken.latencies_s)
-    elapsed, processor = (
-        sum(getattr(taken, what) for taken in rounds) for what in ("elapsed_s", "processor_s")
+    elapsed, servers, client = (
+        sum(getattr(taken, what) for taken in rounds)
+        for what in ("elapsed_s", "servers_s", "client_s")
     )
-    return Round(latencies, elapsed, rounds[0].keys_per_call, processor)
+    return Round(latencies, elapsed, rounds[0].keys_per_call, servers, client)
 
 
 def ratios(rounds: Sequence[Round], baseline: Sequence[Round], name: str) -> list[float]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import os
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,7 +36,8 @@ class Missing(Exception):
 class Contestant(Protocol):
     """The interface of a store under benchmark.
 
-    `start` may raise Missing. `close` must stop every process that the store started.
+    `start` may raise Missing. `close` must stop every process that the store started. If it has
+    a method `server_pids`, only those processes count as its servers, and otherwise all children.
     """
 
     name: str
@@ -161,28 +163,37 @@ async def closed_loop(
     return latencies, perf_counter() - started
 
 
-async def idle_cores() -> float:
-    """Return the CPU usage, in cores, of this process and its descendants while they are idle."""
+async def idle_cores() -> dict[int, float]:
+    """Return the idle CPU usage, in cores, of this process and each descendant, by pid."""
     pids, began = family(), perf_counter()
-    before = taken_s(pids)
+    before = {pid: taken_s([pid]) for pid in pids}
     await asyncio.sleep(IDLE_S)
-    return (taken_s(pids) - before) / (perf_counter() - began)
+    return {pid: max(0.0, taken_s([pid]) - before[pid]) / (perf_counter() - began) for pid in pids}
 
 
 async def measure(
-    contestant: Contestant, workload: Workload, space: Keyspace, seconds: float, idle: float
+    contestant: Contestant,
+    workload: Workload,
+    space: Keyspace,
+    seconds: float,
+    idle: Mapping[int, float],
 ) -> Round:
     """Warm up and run one workload on one store, subtracting `idle` cores from the CPU time."""
     contestant.in_flight = workload.in_flight
     call = call_of(contestant, workload.verb, space)
     await closed_loop(call, workload.in_flight, workload.warm_up, seconds / 4)
     gc.collect()
-    pids, began = family(), perf_counter()
-    before = taken_s(pids)
+    servers = contestant.server_pids() if hasattr(contestant, "server_pids") else family()[1:]
+    meters = [_cpu_meter(pids, idle) for pids in (servers, [os.getpid()])]
     latencies, elapsed = await closed_loop(call, workload.in_flight, workload.calls, seconds)
     await asyncio.sleep(SETTLE_S)
-    taken = taken_s(pids) - before - idle * (perf_counter() - began)
-    return Round(tuple(latencies), elapsed, workload.keys_per_call, max(0.0, taken))
+    return Round(tuple(latencies), elapsed, workload.keys_per_call, *(read() for read in meters))
+
+
+def _cpu_meter(pids: Sequence[int], idle: Mapping[int, float]) -> Callable[[], float]:
+    """Return a function that gives the CPU seconds of `pids` from now on, less their idle use."""
+    cores, began, before = sum(idle.get(pid, 0.0) for pid in pids), perf_counter(), taken_s(pids)
+    return lambda: max(0.0, taken_s(pids) - before - cores * (perf_counter() - began))
 
 
 async def load_and_check(contestant: Contestant, space: Keyspace) -> None:

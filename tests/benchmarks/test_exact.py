@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
 from benchmarks import exact, workloads
+from benchmarks.family import family
+from benchmarks.report import Round
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import ConditionFailedError
 from tests.support.loopback import Loopback, run_for_real
@@ -33,6 +37,7 @@ def test_strict_quorum_and_linearizable_benchmarks_read_what_they_wrote(tmp_path
         await again.start()
         for contestant in (strict, again, other):
             await workloads.load_and_check(contestant, SPACE)
+            assert await contestant.get(SPACE.keys[-1]) == SPACE.values[-1]
 
     run_for_real(beside(tmp_path, scenario))
 
@@ -57,3 +62,41 @@ def test_benchmark_fails_if_the_counter_lacks_an_increment(tmp_path: Path) -> No
             await exact.check_sum(other)
 
     run_for_real(beside(tmp_path, scenario))
+
+
+def test_ratios_to_etcd_leave_out_the_cpu_time_of_clients() -> None:
+    name = "put, 64 in flight"
+    results = {(name, "exact key"): [Round((1.0,) * 4, 1.0, servers_s=1.0, client_s=9.0)]}
+    assert not list(exact.beside_etcd(results))
+    results[name, "etcd"] = [Round((2.0,) * 4, 2.0, servers_s=4.0, client_s=1.0)]
+    [line] = exact.beside_etcd(results)
+    assert "p50 ms × 0.50" in line and "keys/s × 2.00" in line and "µs/key × 0.25" in line
+
+
+def test_etcd_is_skipped_if_it_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(workloads.Missing, match="etcd-server"):
+        asyncio.run(exact.Etcd().start())
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
+def test_etcd_stores_values_reports_refusals_and_leaves_no_process() -> None:
+    async def scenario() -> None:
+        etcd = exact.Etcd()
+        await etcd.start()
+        try:
+            # These values exceed HTTP/2's first window in both directions.
+            await workloads.load_and_check(etcd, workloads.Keyspace(keys=100, value_bytes=5000))
+            assert await etcd.get(b"new") is None
+            assert await etcd.client.put_if_absent(b"new", b"1")
+            assert not await etcd.client.put_if_absent(b"new", b"2")
+            with pytest.raises(ConnectionError, match="refused"):
+                await etcd.put(b"", b"etcd allows no empty key")
+            assert await etcd.get(b"new") == b"1"
+        finally:
+            await etcd.close()
+
+    before = set(family())
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+    assert set(family()) <= before

@@ -264,6 +264,7 @@ def test_processor_time_covers_child_processes_and_is_per_key() -> None:
         assert child.pid in pids and taken_s(pids) - taken_s([os.getpid()]) >= 0.2
         child.stdin.write(b"\n")
         child.stdin.flush()
-    taken = Round((0.001,) * 10, 1.0, 100, processor_s=0.002)
-    assert report.figure([taken] * 3, [taken] * 3, "processor_us").value == pytest.approx(2.0)
-    assert report.figure_of(Round((0.001,), 1.0), "processor_us") is None
+    taken = Round((0.001,) * 10, 1.0, 100, servers_s=0.002, client_s=0.001)
+    assert report.figure([taken] * 3, [taken] * 3, "servers_us").value == pytest.approx(2.0)
+    assert report.figure_of(taken, "client_us") == pytest.approx(1.0)
+    assert report.figure_of(Round((0.001,), 1.0), "servers_us") is None
