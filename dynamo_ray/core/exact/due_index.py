@@ -8,6 +8,7 @@ caller then adds it again.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 
 from dynamo_ray.core.exact.registers import KeyRef
 
@@ -31,22 +32,25 @@ class DueIndex:
         if due_ms - now_ms >= NEAR_MS:
             coarse = ((due_ms - now_ms) // NEAR_MS).bit_length()
             bucket = bucket >> coarse << coarse
-        self.discard(partition, key)
+        if key in self._bucket_of[partition]:
+            self.discard_all([(partition, key)])
         self._bucket_of[partition][key] = bucket
         self._buckets[bucket][key] = partition
         if bucket < self._first:
             self._first = bucket
 
-    def discard(self, partition: int, key: bytes) -> None:
-        bucket_of = self._bucket_of.get(partition)
-        if bucket_of is None or (bucket := bucket_of.pop(key, None)) is None:
-            return
-        keys = self._buckets[bucket]
-        del keys[key]
-        if not keys:
-            del self._buckets[bucket]
-        if not bucket_of:
-            del self._bucket_of[partition]
+    def discard_all(self, places: Iterable[KeyRef]) -> None:
+        partitions, buckets = self._bucket_of, self._buckets
+        for partition, key in places if partitions else ():
+            bucket_of = partitions.get(partition)
+            if bucket_of is None or (bucket := bucket_of.pop(key, None)) is None:
+                continue
+            keys = buckets[bucket]
+            del keys[key]
+            if not keys:
+                del buckets[bucket]
+            if not bucket_of:
+                del partitions[partition]
 
     def pop_due(self, now_ms: int, most: int) -> list[KeyRef]:
         """Remove and return up to `most` keys whose time bucket is due, earliest bucket first."""

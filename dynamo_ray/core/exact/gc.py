@@ -18,24 +18,18 @@ removal keeps up with writes however busy the node is.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterator
 from operator import itemgetter
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import (
     ID_RETENTION_MS,
-    has_no_margin,
-    has_value,
-    last_write_ms,
-    lifetime_end_ms,
-    lifetime_of,
 )
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.due_index import DueIndex
-from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.gc_rules import Garbage
 from dynamo_ray.core.exact.registers import KeyRef
-from dynamo_ray.core.exact.removal import Garbage, Remover
+from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Wake
 
@@ -48,7 +42,6 @@ FIRST_BACKOFF_SHARE = 64  # the pause after a failure doubles from this share of
 COMPACTION_PAUSE_SHARE = 4  # a partition's compactions are this share of ID_RETENTION_MS apart
 MAX_PAUSES = 32  # how much longer that pause gets while compactions fail to clear a cutoff
 COMPACTION_KEYS_SHARE = 4  # a compaction lists all keys, so it waits for this share of tombstones
-NEVER = None, 0, 0
 QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
@@ -197,64 +190,47 @@ class GarbageCollector:
             del keys[-CHECKS_PER_STEP:]
         return places
 
-    def _schedule(self, places: Iterable[KeyRef]) -> None:
+    def _schedule(self, places: Collection[KeyRef]) -> None:
         index, now_ms = self._index, self._now_ms
-        for partition, key in places:
-            kind, wait_ms, later_ms = self._examine(partition, key)
-            if self._queues:
-                self._unqueue(partition, key)
-            if kind is None:
-                index.discard(partition, key)
-            else:
-                # An owner's turn counts from now at the earliest. Otherwise all owners would begin
-                # at once after a restart, or if their system clocks are skewed.
-                index.add(partition, key, now_ms + max(0, wait_ms) + later_ms, now_ms)
+        index.discard_all(places)
+        self._unqueue(places)
+        for partition, key, _, wait_ms, later_ms in self._examine(places):
+            # An owner's turn counts from now at the earliest. Otherwise all owners would begin at
+            # once after a restart, or if their system clocks are skewed.
+            index.add(partition, key, now_ms + max(0, wait_ms) + later_ms, now_ms)
 
-    def _unqueue(self, partition: int, key: bytes) -> None:
-        # This queue stands still while an owner is down, and would keep removed keys for ever.
-        keys = self._queues.get((partition, Garbage.TOMBSTONE))
-        if keys is not None and keys.pop(key, False) is None and not keys:
-            del self._queues[partition, Garbage.TOMBSTONE]
+    def _unqueue(self, places: Collection[KeyRef]) -> None:
+        # These queues stand still while an owner is down, and would keep removed keys for ever.
+        queues = {p: keys for (p, kind), keys in self._queues.items() if kind is Garbage.TOMBSTONE}
+        for partition, key in places if queues else ():
+            if (keys := queues.get(partition)) and keys.pop(key, False) is None and not keys:
+                del self._queues[partition, Garbage.TOMBSTONE]
 
-    def _enqueue(self, places: Iterable[KeyRef]) -> None:
+    def _enqueue(self, places: Collection[KeyRef]) -> None:
         now_ms = self._now_ms
-        for partition, key in places:
-            kind, wait_ms, later_ms = self._examine(partition, key)
-            if kind is None:
-                continue
+        for partition, key, kind, wait_ms, later_ms in self._examine(places):
             if wait_ms + later_ms > 0:
                 self._index.add(partition, key, now_ms + wait_ms + later_ms, now_ms)
             else:
                 self._queues.setdefault((partition, kind), {})[key] = None
 
-    def _examine(self, partition: int, key: bytes) -> tuple[Garbage | None, int, int]:
-        """Predict when a key can be garbage-collected. Return (kind, due_in_ms, extra_wait_ms).
+    def _examine(
+        self, places: Collection[KeyRef]
+    ) -> Iterator[tuple[int, bytes, Garbage, int, int]]:
+        """Yield (partition, key, kind, due_in_ms, extra_wait_ms) for present and future garbage.
 
-        `kind` is the kind of garbage, or None to keep the key. `due_in_ms` is negative if overdue.
-        This node waits `extra_wait_ms` longer, so that another owner can remove the key first.
+        `due_in_ms` is negative if the key is overdue. This node waits `extra_wait_ms` longer, so
+        that another owner can remove the key first.
         """
-        acceptor = self._acceptor
-        register = acceptor.registers.maps[partition].get(key) if key != META_KEY else None
-        if register is None:
-            acceptor.stop_timing(partition, key)
-            return NEVER
-        content = content_in(register)
-        ttl_ms, _ = lifetime_of(content)
-        if not ttl_ms:
-            acceptor.stop_timing(partition, key)
-            if has_value(content):
-                return NEVER
-        rank = self._rank(partition)
-        if rank is None:
-            return NEVER
-        if not content:  # due a while after its last change, when its proposer has given up
-            return Garbage.PROMISE, -ID_RETENTION_MS, ID_RETENTION_MS
-        if ttl_ms:
-            age_ms = acceptor.age_ms(partition, key, content, self._now_ms)
-            wait_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
-            return Garbage.EXPIRED, wait_ms, rank * ID_RETENTION_MS
-        wait_ms = last_write_ms(content) + 1 - self._remover.old_before_ms
-        return Garbage.TOMBSTONE, wait_ms, rank * ID_RETENTION_MS
+        remover = self._remover
+        found = remover.rules.examine(self._acceptor, places, self._now_ms, remover.old_before_ms)
+        for partition, key, kind, wait_ms in found:
+            if (rank := self._rank(partition)) is None:
+                continue
+            if kind is Garbage.PROMISE:  # due a while after its last change, when it was given up
+                yield partition, key, kind, -ID_RETENTION_MS, ID_RETENTION_MS
+            else:
+                yield partition, key, kind, wait_ms, rank * ID_RETENTION_MS
 
     def _rank(self, partition: int) -> int | None:
         """Return this node's index among the partition's reachable owners; None for a non-owner."""

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from enum import IntEnum
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.content import decode_content, expired, has_value, last_write_ms
+from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules
 from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer, latest_content
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
@@ -29,21 +29,6 @@ from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import Forget, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-
-
-class Garbage(IntEnum):
-    EXPIRED = 1
-    TOMBSTONE = 2
-    PROMISE = 3
-    """A register that holds only a promise, because no accept followed the prepare."""
-    DISPUTED = 4
-    """A register on which the owners in a compaction differ."""
-
-    def owners_needed(self, copies: int) -> int:
-        if self is Garbage.PROMISE:
-            return 1
-        return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
-
 
 # A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
 # content. That is the one to accept, or in the steps before, this node's own.
@@ -85,6 +70,7 @@ class Remover:
     def __init__(
         self, me: bytes, acceptor: Acceptor, proposer: Proposer, ring: Ring, page_bytes: int
     ) -> None:
+        self.rules = GarbageRules()
         self._me = me
         self._acceptor = acceptor
         self._proposer = proposer

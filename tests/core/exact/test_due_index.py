@@ -32,6 +32,5 @@ def test_keys_due_far_in_the_future_share_buckets_and_empty_buckets_are_freed() 
     for second, key in enumerate(keys):
         index.add(0, key, 86_400_000 + 1000 * second, 0)
     assert len(index._buckets) < 50
-    for key in keys:
-        index.discard(0, key)
+    index.discard_all([(0, key) for key in keys])
     assert not index._buckets and not index._bucket_of

@@ -117,6 +117,7 @@ def test_garbage_collection_takes_few_paxos_rounds_and_batches_them(
     tmp_path: Path, monkeypatch, sent, ttl_s, max_prepared, steps
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.exact.proposer.MAX_PREPARED", max_prepared)
+    monkeypatch.setattr("dynamo_ray.core.exact.bulk.MAX_PREPARED", max_prepared)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:

@@ -1,0 +1,57 @@
+"""The rules of garbage collection (gc.py) for each exact key, applied to whole batches of keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.ballots import content_in
+from dynamo_ray.core.exact.content import LIFETIME, has_no_margin, last_write_ms, lifetime_end_ms
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import KeyRef
+
+
+class Garbage(IntEnum):
+    EXPIRED = 1
+    TOMBSTONE = 2
+    PROMISE = 3
+    """A register that holds only a promise, because no accept followed the prepare."""
+    DISPUTED = 4
+    """A register on which the owners in a compaction differ."""
+
+    def owners_needed(self, copies: int) -> int:
+        if self is Garbage.PROMISE:
+            return 1
+        return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
+
+
+# A key's partition, the key, the kind of garbage that it is or will be, and the ms until it is due.
+Finding = tuple[int, bytes, Garbage, int]
+
+
+class GarbageRules:
+    def examine(
+        self, acceptor: Acceptor, places: Iterable[KeyRef], now_ms: int, old_before_ms: int
+    ) -> list[Finding]:
+        """Return the keys that are or will be garbage, and stop timing those without a lifetime.
+
+        A tombstone is due once its last write was before the wall time `old_before_ms`.
+        """
+        maps, timers, found = acceptor.registers.maps, acceptor.ttl_started_at, list[Finding]()
+        for partition, key in places:
+            if key != META_KEY and (register := maps[partition].get(key)):
+                content = content_in(register)
+                if not content:
+                    found.append((partition, key, Garbage.PROMISE, 0))
+                elif not content[0]:
+                    wait_ms = last_write_ms(content) + 1 - old_before_ms
+                    found.append((partition, key, Garbage.TOMBSTONE, wait_ms))
+                elif ttl_ms := LIFETIME.unpack_from(content)[0]:
+                    age_ms = acceptor.age_ms(partition, key, content, now_ms)
+                    wait_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
+                    found.append((partition, key, Garbage.EXPIRED, wait_ms))
+                    continue
+            if timers:
+                acceptor.stop_timing(partition, key)
+        return found
