@@ -37,9 +37,11 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
         states = [
             rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
         ]
+        dropped = rng.choice((0, 0, 0.3, 1))
+        kept = [None if rng.random() < dropped else state for state in states]
         share = rng.choice((0, 0.5, 1))
         hints = [rng.randbytes(rng.choice((8, 16))) * (rng.random() < share) for _ in range(rows)]
-        columns = Columns(partitions, keys, states, rng.choice((hints, hints, ())))
+        columns = Columns(partitions, keys, kept, rng.choice((hints, hints, ())))
         place = rng.randrange(2**32), rng.randrange(2**40), 72, rng.randrange(2**50)
         assert module().record_frame(*columns, *place, 1 << 20) == python_frame(columns, place)
     for hints in ([b"12345678"] * 2, [None]):
@@ -47,7 +49,7 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
     for invalid in (
         ([70_000], [b"key"], [b"state"]),
         ([1], [b"key", b"more"], [b"state"]),
-        ([1], [b"key"], [None]),
+        ([1], [None], [b"state"]),
         ([1], [b"key"], [bytearray(5)]),
         ([1], [b"key"], [bytes(10**6)]),
         ([], [], []),

@@ -34,11 +34,17 @@ static uint64_t hint_bits_size(const BodyLayout *body) {
     return body->hinted_rows < body->rows ? (body->rows + 7) / 8 : 0;
 }
 
+/* Return the size of the states' null bitmap, which Arrow omits if no row drops its key. */
+static uint64_t state_bits_size(const BodyLayout *body) {
+    return body->dropped_rows ? (body->rows + 7) / 8 : 0;
+}
+
 void lay_out_body(BodyLayout *body) {
     uint64_t ends = padded(4 * body->rows + 4);
     body->key_ends = padded(4 * body->rows);
     body->keys = body->key_ends + ends;
-    body->state_ends = body->keys + padded(body->keys_size);
+    body->state_bits = body->keys + padded(body->keys_size);
+    body->state_ends = body->state_bits + padded(state_bits_size(body));
     body->states = body->state_ends + ends;
     body->hint_bits = body->states + padded(body->states_size);
     body->hint_ends = body->hint_bits + padded(hint_bits_size(body));
@@ -52,12 +58,14 @@ void write_message_head(uint8_t *pos, const BodyLayout *body) {
     const uint64_t buffers[22] = {
         0, 0, 0, 4 * rows, /* partitions; without a null bitmap, because nothing is null */
         body->key_ends, 0, body->key_ends, ends, body->keys, body->keys_size,
-        body->state_ends, 0, body->state_ends, ends, body->states, body->states_size,
+        body->state_bits, state_bits_size(body), body->state_ends, ends,
+        body->states, body->states_size,
         body->hint_bits, hint_bits_size(body), body->hint_ends, ends, body->hints, body->hints_size,
     };
     /* clang-format on */
     /* The numbers of rows and nulls in each column. */
-    const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows - body->hinted_rows};
+    const uint64_t columns[8] = {
+        rows, 0, rows, 0, rows, body->dropped_rows, rows, rows - body->hinted_rows};
     pos = put_constant(pos, MESSAGE, sizeof MESSAGE);
     pos = put_le(pos, body->size, 8);
     pos = put_constant(pos, BATCH, sizeof BATCH);
@@ -76,15 +84,20 @@ typedef struct {
     size_t rows;
 } Source;
 
+/* Return an item of a Python column. The result's `ptr` is NULL for None. */
+static Slice item_at(PyObject *column, size_t row) {
+    PyObject *item = PySequence_Fast_GET_ITEM(column, (Py_ssize_t)row);
+    return item != Py_None ? slice_of(item) : (Slice){NULL, 0};
+}
+
 /* Write an Arrow binary column: the offsets to `ends`, and the concatenated items to `content`. */
 static void write_column(uint8_t *ends, uint8_t *content, PyObject *column, size_t rows) {
     uint64_t end = 0;
     ends = put_le(ends, 0, 4);
     for (size_t i = 0; i < rows; i++) {
-        PyObject *bytes = PySequence_Fast_GET_ITEM(column, (Py_ssize_t)i);
-        size_t size = (size_t)PyBytes_GET_SIZE(bytes);
-        memcpy(content + end, PyBytes_AS_STRING(bytes), size);
-        end += size;
+        Slice item = item_at(column, i);
+        if (item.size) memcpy(content + end, item.ptr, item.size);
+        end += item.size;
         ends = put_le(ends, end, 4);
     }
 }
@@ -110,11 +123,12 @@ static void write_hints(uint8_t *content, const BodyLayout *body, const Source *
     }
 }
 
-/* Zero the alignment padding after each buffer, and the hints column. */
+/* Zero the alignment padding after each buffer, the states' null bitmap, and the hints column. */
 static void clear_gaps(uint8_t *content, const BodyLayout *body) {
-    const uint64_t ends[] = {body->key_ends, body->keys, body->state_ends, body->states,
+    const uint64_t ends[] = {body->key_ends, body->keys, body->state_bits, body->states,
                              body->hint_bits};
     for (size_t i = 0; i < sizeof ends / sizeof *ends; i++) memset(content + ends[i] - 8, 0, 8);
+    memset(content + body->state_bits, 0, body->state_ends - body->state_bits);
     memset(content + body->hint_bits, 0, body->size - body->hint_bits);
 }
 
@@ -128,6 +142,8 @@ static void write_body(uint8_t *content, const BodyLayout *body, const Source *s
         for (size_t i = 0; i < src->rows; i++) {
             PyObject *partition = PySequence_Fast_GET_ITEM(src->partitions, (Py_ssize_t)i);
             put_le(content + 4 * i, PyLong_AsUnsignedLong(partition), 4);
+            if (body->dropped_rows && item_at(src->states, i).ptr != NULL)
+                content[body->state_bits + i / 8] |= (uint8_t)(1 << i % 8);
         }
         write_column(key_ends, content + body->keys, src->keys, src->rows);
         write_column(state_ends, content + body->states, src->states, src->rows);
@@ -145,19 +161,22 @@ static void write_body(uint8_t *content, const BodyLayout *body, const Source *s
     memcpy(content + body->states, changes->records.ptr, changes->records.size);
 }
 
-/* Return the total size of a column's items, or -1 if any item is not a bytes object. */
-static int64_t size_of_column(PyObject *column) {
+/* Return the total size of a column's items, or -1 if any item is not a bytes object. If `nulls`
+ * is given, None is allowed too, and is counted there. */
+static int64_t size_of_column(PyObject *column, uint64_t *nulls) {
     int64_t size = 0;
     for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(column); i++) {
-        if (!PyBytes_CheckExact(PySequence_Fast_GET_ITEM(column, i))) return -1;
-        size += PyBytes_GET_SIZE(PySequence_Fast_GET_ITEM(column, i));
+        PyObject *item = PySequence_Fast_GET_ITEM(column, i);
+        if (PyBytes_CheckExact(item)) size += PyBytes_GET_SIZE(item);
+        else if (item == Py_None && nulls != NULL) ++*nulls;
+        else return -1;
     }
     return size;
 }
 
 static Slice state_at(const Source *src, size_t row) {
     if (src->changes != NULL) return change_record(src->changes, row);
-    return slice_of(PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row));
+    return item_at(src->states, row);
 }
 
 /* Return the frame's kind, which says whether any state is a delta (core/versions/deltas.py). */
@@ -192,9 +211,11 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
                               uint64_t position, int64_t limit) {
     const Changes *changes = src->changes;
     size_t rows = src->rows;
-    int64_t keys_size = changes != NULL ? (int64_t)changes->keys.size : size_of_column(src->keys);
+    uint64_t dropped = 0;
+    int64_t keys_size =
+        changes != NULL ? (int64_t)changes->keys.size : size_of_column(src->keys, NULL);
     int64_t states_size =
-        changes != NULL ? (int64_t)changes->records.size : size_of_column(src->states);
+        changes != NULL ? (int64_t)changes->records.size : size_of_column(src->states, &dropped);
     if (rows == 0 || keys_size < 0 || states_size < 0 ||
         keys_size + states_size + 32 * (int64_t)rows > limit)
         Py_RETURN_NONE;
@@ -205,8 +226,10 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
         PyMem_Free(parts);
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
-    BodyLayout body = {
-        .rows = rows, .keys_size = (uint64_t)keys_size, .states_size = (uint64_t)states_size};
+    BodyLayout body = {.rows = rows,
+                       .dropped_rows = dropped,
+                       .keys_size = (uint64_t)keys_size,
+                       .states_size = (uint64_t)states_size};
     for (size_t i = 0; i < rows; i++) {
         body.hinted_rows += hints_at(src, i).size > 0;
         body.hints_size += hints_at(src, i).size;
@@ -258,7 +281,7 @@ static Source source_of(PyObject *const columns[4]) {
     bool fits = rows == PySequence_Fast_GET_SIZE(columns[1]) &&
                 rows == PySequence_Fast_GET_SIZE(columns[2]);
     if (hints != NULL)
-        fits = fits && rows == PySequence_Fast_GET_SIZE(hints) && size_of_column(hints) >= 0;
+        fits = fits && rows == PySequence_Fast_GET_SIZE(hints) && size_of_column(hints, NULL) >= 0;
     return (Source){columns[0], columns[1], columns[2], hints, NULL, fits ? (size_t)rows : 0};
 }
 

@@ -1,5 +1,5 @@
-/* The layout of a log frame whose records all have a state. The frame contains an Arrow IPC
- * message, and must match storage/frames.py and storage/codec.py. */
+/* The layout of a log frame. The frame contains an Arrow IPC message, and must match
+ * storage/frames.py and storage/codec.py. */
 #pragma once
 
 #include "node/changes.h"
@@ -8,8 +8,8 @@ enum { LOG_HEAD = LOG_HEAD_CRC_AT + 4, MESSAGE_HEAD = 336 };
 
 /* The offsets and sizes of the column buffers in the body of the Arrow message. */
 typedef struct {
-    uint64_t rows, hinted_rows, keys_size, states_size, hints_size;
-    uint64_t key_ends, keys, state_ends, states, hint_bits, hint_ends, hints, size;
+    uint64_t rows, dropped_rows, hinted_rows, keys_size, states_size, hints_size;
+    uint64_t key_ends, keys, state_bits, state_ends, states, hint_bits, hint_ends, hints, size;
 } BodyLayout;
 
 /* Compute the offsets and `size` from the counts and sizes in the first line. */
