@@ -23,7 +23,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
-from time import perf_counter, process_time
+from time import perf_counter, process_time, time
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,8 +40,11 @@ from benchmarks.alone import Alone, load, resident_bytes  # noqa: E402
 from benchmarks.floor import machine  # noqa: E402
 from benchmarks.report import Round, number  # noqa: E402
 from benchmarks.workloads import Keyspace, Workload  # noqa: E402
+from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator  # noqa: E402
+from dynamo_ray.core.exact import ballots, content  # noqa: E402
 from dynamo_ray.core.membership.ring import partition_of  # noqa: E402
 from dynamo_ray.core.messages.effects import Persist  # noqa: E402
+from dynamo_ray.core.messages.exact import Kind  # noqa: E402
 from dynamo_ray.core.messages.messages import Mint  # noqa: E402
 from dynamo_ray.core.replica.replica import Replica  # noqa: E402
 from dynamo_ray.core.settings import Settings  # noqa: E402
@@ -102,6 +105,20 @@ def minted(replica: Replica, count: int, group: int, first: int = 0) -> Iterator
         replica.on_persisted(replica.queue.last)
 
 
+def registers(count: int, group: int = 1000) -> Iterator[Columns]:
+    """Yield batches of the registers that one of three owners has after `count` exact puts."""
+    ids, acceptors = IdGenerator(os.urandom(CLIENT_BYTES)), ballots.initial_acceptor_ids(3)
+    for at in range(0, count, group):
+        keys = [b"key-%012d" % n for n in range(at, min(count, at + group))]
+        accepted, promised = (ballots.make_ballot(acceptors, at + n, b"N" * 8) for n in (1, 2))
+        states = []
+        for id_ in ids.begin(wall_ms := int(time() * 1000), len(keys)):
+            put = content.ExactOperation(Kind.PUT, os.urandom(VALUE_BYTES), None, 0, id_, wall_ms)
+            written, _ = content.apply(content.Content(), put)
+            states.append(ballots.encode_register(promised, accepted, written.to_bytes()))
+        yield Columns([partition_of(key, PARTITIONS) for key in keys], keys, states, ())
+
+
 def new_replica() -> Replica:
     """Return an empty replica that owns all partitions."""
     owned = frozenset(range(PARTITIONS))
@@ -146,14 +163,17 @@ def _snapshot(store: Store, replica: Replica) -> None:
 
 
 def memory(options: argparse.Namespace) -> Rows:
-    """Measure the memory overhead per key, both after puts and after recovery."""
+    """Measure the memory overhead per ordinary and per exact key, after puts and after recovery."""
     rows: Rows = []
-    with a_folder() as folder:
+    with a_folder() as folder, a_folder() as exact:
         in_a_process(_fill_for_memory, folder, options.keys)
+        in_a_process(_fill_with_registers, exact, options.keys)
         for native in ("1", "0") if module() else ("0",):
             found = {
                 "after puts": in_a_process(_memory_of_puts, options.keys, native),
                 "after a recovery": in_a_process(_memory_of_recovery, folder, native),
+                "exact, after puts": in_a_process(_memory_of_registers, options.keys, native),
+                "exact, after a recovery": in_a_process(_memory_of_recovery, exact, native),
             }
             maps = "fast path" if native == "1" else "dicts"
             rows += [{"what": what, "maps": maps, **one} for what, one in found.items()]
@@ -162,6 +182,25 @@ def memory(options: argparse.Namespace) -> Rows:
 
 def _fill_for_memory(folder: Path, count: int) -> None:
     fill(folder, count, group=1000, held=1.0, keeps_log=False)
+
+
+def _fill_with_registers(folder: Path, count: int) -> None:
+    store = opened(folder)
+    store.recover()
+    store.new_incarnation(1_000, b"r" * 8)
+    for batch in registers(count):
+        store.append_columns(batch)
+    store.close()
+
+
+def _memory_of_registers(count: int, native: str) -> dict[str, float]:
+    os.environ[ENVIRONMENT] = native
+    before, maps = _settled(), [new_map() for _ in range(PARTITIONS)]
+    for partitions, keys, states, _ in registers(count):
+        for partition, key, state in zip(partitions, keys, states, strict=True):
+            assert state is not None
+            maps[partition][key] = state
+    return _per_key(maps, _settled() - before)
 
 
 def _memory_of_puts(count: int, native: str) -> dict[str, float]:

@@ -46,6 +46,18 @@ def test_memory_overhead_per_key_is_below_target(
     assert most / 2 < found["counted_overhead"] < most
 
 
+@needs_fast_path
+def test_exact_key_takes_at_most_250_bytes_after_puts_and_after_a_recovery(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ENVIRONMENT, "1")
+    storage._fill_with_registers(tmp_path, 5000)
+    rows = storage._memory_of_registers(5000, "1"), storage._memory_of_recovery(tmp_path, "1")
+    for found in rows:
+        assert found["keys"] == 5000
+        assert found["counted_overhead"] + storage.KEY_BYTES + storage.VALUE_BYTES <= 250
+
+
 @pytest.mark.extended
 def test_single_node_serves_and_recovers_after_restart(tmp_path: Path) -> None:
     async def scenario() -> None:

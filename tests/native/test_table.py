@@ -222,14 +222,15 @@ def traced(act: Callable[[], Any]) -> tuple[Any, int]:
 
 
 def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
-    """Call `act`, and return its result and the bytes still allocated by code in this file.
+    """Call `act`, and return its result and the bytes still allocated by code in its file.
 
     The filter excludes allocations by other threads.
     """
     tracemalloc.start()
     try:
         result = act()
-        own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, __file__)])
+        in_file = tracemalloc.Filter(True, act.__code__.co_filename)
+        own = tracemalloc.take_snapshot().filter_traces([in_file])
         return result, sum(trace.size for trace in own.traces)
     finally:
         tracemalloc.stop()

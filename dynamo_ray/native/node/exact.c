@@ -17,25 +17,26 @@ static bool take_field(Slice *rest, Slice *field) {
     return true;
 }
 
-/* Decode a register (core/exact/ballots.py). Returns false if it needs the slow path. */
-static bool decode_register(const Block *block, Register *reg) {
-    StateView view;
+/* Decode a register (core/exact/ballots.py). Returns false if it needs the slow path. The result
+ * points into `view` and `block`. */
+static bool decode_register(const Block *block, StateView *view, Register *reg) {
     Slice promised;
     *reg = (Register){0};
     if (block == NULL) return true;
-    read_state(block, &view);
-    if (view.rest != view.head + view.head_size) return false; /* stored as a packed state */
-    Slice rest = {view.head, state_size(&view)};
+    read_state(block, view);
+    bool is_packed = view->head == view->unpacked;
+    Slice rest = {view->head, is_packed ? view->head_size : state_size(view)};
     if (!take_field(&rest, &promised) || !take_field(&rest, &reg->accepted)) return false;
     if (rest.size == 0) return true;
     if (rest.size < CONTENT_HEAD) return false;
     if (!rest.ptr[0]) return true; /* a tombstone */
     size_t value_at = CONTENT_HEAD + (size_t)read_u16(rest.ptr + COUNT_AT) * CONTENT_ENTRY;
     if (rest.size < value_at) return false;
+    assert(!is_packed || rest.size == value_at);
+    Slice value = is_packed ? (Slice){view->rest, view->rest_size}
+                            : (Slice){rest.ptr + value_at, rest.size - value_at};
     reg->since = (Slice){rest.ptr + SINCE_AT, SINCE_SIZE};
-    reg->reply = (ReadReply){read_u64(rest.ptr + VERSION_AT),
-                             read_u64(rest.ptr + TTL_AT),
-                             {rest.ptr + value_at, rest.size - value_at}};
+    reg->reply = (ReadReply){read_u64(rest.ptr + VERSION_AT), read_u64(rest.ptr + TTL_AT), value};
     return true;
 }
 
@@ -97,12 +98,14 @@ int put_read_replies(Node *node, Request *request, Buffer *out) {
     put_array(out, request->count);
     for (size_t i = 0; i < request->count; i++) {
         Row *row = &request->rows[i];
+        StateView view;
         Register reg;
         PyObject *table = PyList_GetItem(exact->maps, row->partition);
-        bool is_simple = table != NULL && Py_IS_TYPE(table, &TableType) && is_synced(exact, row) &&
-                         out->size - start <= node->limits.batch_bytes &&
-                         decode_register(find_block((Table *)table, hash_key(row->key)), &reg) &&
-                         find_age(node, row, &reg);
+        bool is_simple =
+            table != NULL && Py_IS_TYPE(table, &TableType) && is_synced(exact, row) &&
+            out->size - start <= node->limits.batch_bytes &&
+            decode_register(find_block((Table *)table, hash_key(row->key)), &view, &reg) &&
+            find_age(node, row, &reg);
         PyObject *acceptor_ids = is_simple ? acceptor_ids_of(exact, row->partition) : NULL;
         if (acceptor_ids == NULL) return PyErr_Occurred() ? -1 : 0;
         if (reg.reply.value.size > READ_REPLY_MAX_VALUE) put_bytes(out, NULL, 0);

@@ -2,10 +2,10 @@
 
 #include "table/writer_ids.h"
 
-/* A block's `kind` is BOXED for a reference to a Python object, PACKED_DOT for a packed dot, or
- * else the version's kind (versions/state.h), with the HAS_EXPIRY bit set if the version has an
- * expiry. */
-enum { BOXED = 3, KIND_MASK = 3, HAS_EXPIRY = 4, PACKED_DOT = 8 };
+/* A block's `kind` is BOXED for a reference to a Python object, PACKED_DOT for a packed dot,
+ * PACKED_REGISTER for a packed register, or else the version's kind (versions/state.h), with the
+ * HAS_EXPIRY bit set if the version has an expiry. */
+enum { BOXED = 3, KIND_MASK = 3, HAS_EXPIRY = 4, PACKED_DOT = 8, PACKED_REGISTER = 16 };
 enum { MAX_PACKED_VALUE = 2048, EXPIRY_SIZE = 8 };
 
 struct Block {
@@ -22,6 +22,16 @@ enum { DOT_KEY_EPOCH = 5, DOT_COUNTER = 4 };
 typedef struct {
     uint8_t prefix[2], key_epoch[DOT_KEY_EPOCH], counter[DOT_COUNTER];
 } PackedDot;
+
+/* A packed register. Its packed head follows in `head_space` bytes, and then its value. */
+typedef struct {
+    uint16_t head_size, head_space, value_size;
+} PackedRegister;
+
+/* Overwrites make a packed head a little longer. If that moved the blocks to another size class of
+ * the allocator, their old pages would stay resident, nearly empty. So a value's head gets at least
+ * the space that it needs with two stored ids. */
+enum { MIN_HEAD_SPACE = 80 };
 
 /* End offsets of the key epoch and the counter in an unpacked dot. */
 enum { DOT_KEY_EPOCH_END = PREFIX_SIZE + 8, DOT_END = DOT_SIZE };
@@ -96,6 +106,20 @@ static Block *dot_block(Slice key, Slice dot, uint16_t prefix) {
     return block;
 }
 
+static Block *register_block(Slice key, Slice state, size_t head_size) {
+    uint8_t head[MAX_PACKED_HEAD];
+    size_t used = pack_head(head, (Slice){state.ptr, head_size}), value = state.size - head_size;
+    size_t space = value > 0 && used < MIN_HEAD_SPACE ? MIN_HEAD_SPACE : used;
+    PackedRegister packed = {(uint16_t)head_size, (uint16_t)space, (uint16_t)value};
+    Block *block = alloc_block(key, PACKED_REGISTER, sizeof packed + space + value);
+    if (block == NULL) return NULL;
+    uint8_t *pos = block->key + key.size;
+    memcpy(pos, &packed, sizeof packed);
+    memcpy(pos + sizeof packed, head, used);
+    memcpy(pos + sizeof packed + space, state.ptr + head_size, value);
+    return block;
+}
+
 Block *new_block(Slice key, Slice state, PyObject *object) {
     if (key.size > UINT32_MAX) {
         PyErr_SetString(PyExc_OverflowError, "a key must be smaller than 4 GiB");
@@ -110,6 +134,9 @@ Block *new_block(Slice key, Slice state, PyObject *object) {
         if (block == NULL) release_prefix(prefix);
         return block;
     }
+    size_t head_size = register_head_size(state);
+    if (head_size > 0 && state.size - head_size <= MAX_PACKED_VALUE)
+        return register_block(key, state, head_size);
     object = object != NULL ? Py_NewRef(object) : to_bytes(state);
     if (object == NULL) return NULL;
     Block *block = alloc_block(key, BOXED, sizeof object);
@@ -130,14 +157,27 @@ static Packed load_packed(const Block *block) {
     return packed;
 }
 
+static PackedRegister load_register(const Block *block) {
+    PackedRegister packed;
+    memcpy(&packed, after_key(block), sizeof packed);
+    return packed;
+}
+
 static size_t block_size(const Block *block) {
     size_t head = sizeof(Block) + read_u32(block->key_size);
     if (block->kind == BOXED) return head + sizeof(PyObject *);
     if (block->kind == PACKED_DOT) return head + sizeof(PackedDot);
+    if (block->kind == PACKED_REGISTER) {
+        PackedRegister packed = load_register(block);
+        return head + sizeof packed + packed.head_space + packed.value_size;
+    }
     size_t value = read_u16(load_packed(block).value_size),
            expiry = block->kind & HAS_EXPIRY ? EXPIRY_SIZE : 0;
     return head + sizeof(Packed) + expiry + value;
 }
+
+/* Return the prefix number with which a packed state or dot starts. */
+static uint16_t prefix_of(const Block *block) { return read_u16(after_key(block)); }
 
 Block *copy_block(const Block *block) {
     size_t size = block_size(block);
@@ -145,13 +185,13 @@ Block *copy_block(const Block *block) {
     if (copy == NULL) return (Block *)PyErr_NoMemory();
     memcpy(copy, block, size);
     if (block->kind == BOXED) Py_INCREF(boxed_object(block));
-    else retain_prefix(read_u16(after_key(block)));
+    else if (block->kind != PACKED_REGISTER) retain_prefix(prefix_of(block));
     return copy;
 }
 
 void free_block(Block *block) {
     if (block->kind == BOXED) Py_DECREF(boxed_object(block));
-    else release_prefix(read_u16(after_key(block))); /* packed data starts with the prefix number */
+    else if (block->kind != PACKED_REGISTER) release_prefix(prefix_of(block));
     PyMem_Free(block);
 }
 
@@ -170,7 +210,21 @@ static void read_dot(const Block *block, StateView *view) {
     view->rest_size = 0;
 }
 
+static void read_register(const Block *block, StateView *view) {
+    PackedRegister packed = load_register(block);
+    const uint8_t *head = after_key(block) + sizeof packed;
+    unpack_head(view->unpacked, packed.head_size, head);
+    view->head = view->unpacked;
+    view->head_size = packed.head_size;
+    view->rest = head + packed.head_space;
+    view->rest_size = packed.value_size;
+}
+
 void read_state(const Block *block, StateView *view) {
+    if (block->kind == PACKED_REGISTER) {
+        read_register(block, view);
+        return;
+    }
     if (block->kind == PACKED_DOT) {
         read_dot(block, view);
         return;
@@ -208,12 +262,14 @@ void read_state(const Block *block, StateView *view) {
 }
 
 Slice block_put_id(const Block *block) {
-    if (block->kind == BOXED || block->kind == PACKED_DOT) return (Slice){NULL, 0};
+    if (block->kind == BOXED || block->kind == PACKED_DOT || block->kind == PACKED_REGISTER)
+        return (Slice){NULL, 0};
     return (Slice){after_key(block) + offsetof(Packed, put_id), sizeof((Packed *)NULL)->put_id};
 }
 
 uint64_t block_end_ms(const Block *block) {
-    if (block->kind == VALUE || block->kind == PACKED_DOT) return NO_END;
+    if (block->kind == VALUE || block->kind == PACKED_DOT || block->kind == PACKED_REGISTER)
+        return NO_END;
     if (block->kind == (VALUE | HAS_EXPIRY)) return read_u64(after_key(block) + sizeof(Packed));
     if (block->kind != BOXED) return 0;
     PyObject *object = boxed_object(block);
@@ -237,6 +293,8 @@ size_t block_data_size(const Block *block) {
     size_t key = read_u32(block->key_size);
     if (block->kind == BOXED) return key + (size_t)PyBytes_GET_SIZE(boxed_object(block));
     if (block->kind == PACKED_DOT) return key + DOT_SIZE;
+    if (block->kind == PACKED_REGISTER)
+        return key + load_register(block).head_size + load_register(block).value_size;
     return key + PAYLOAD_AT + read_u16(load_packed(block).value_size);
 }
 

@@ -4,23 +4,26 @@
  *
  * A state with one writer and one version is packed to save memory: the writer id's prefix becomes
  * a small number, leading zero bytes are dropped, and the expiry is omitted if unset. Blocks that
- * map a put id to a dot pack the dot in the same way. Any other state, or a large one, is stored as
- * a reference to a Python bytes object, so reading it needs no copy.
+ * map a put id to a dot pack the dot in the same way. The register of an exact key has its own
+ * packing (register_heads.h). Any other state, or a large one, is stored as a reference to a Python
+ * bytes object, so reading it needs no copy.
  *
  * Reading a block always returns exactly the bytes that were stored. */
 #pragma once
 
+#include "table/register_heads.h"
 #include "versions/expiry.h"
 
 typedef struct Block Block;
 
 /* A state read from a block, as two byte ranges: `head` followed by `rest`. It is valid until the
- * block is freed. Do not copy the struct, because `head` may point into `unpacked`. A state
- * that is not simple is contiguous, so all of it can be read from `head`. */
+ * block is freed. Do not copy the struct, because `head` may point into `unpacked`. A simple
+ * state or a packed register is split before its value. Any other state is contiguous, so all of it
+ * can be read from `head`. */
 typedef struct {
     const uint8_t *head, *rest;
     size_t head_size, rest_size;
-    uint8_t unpacked[PAYLOAD_AT];
+    uint8_t unpacked[MAX_HEAD];
 } StateView;
 
 /* Create a block, or return NULL and set an exception. `object` is `state` as bytes, or NULL. */
