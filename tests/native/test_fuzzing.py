@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -36,6 +36,7 @@ from dynamo_ray.storage.frames import frame as frame_of_log
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from tests.native.test_coordinator_fast_path import Clock, Cluster, clock  # noqa: F401
 from tests.native.test_exact_fast_path import KEYS, Owner
+from tests.native.test_exact_write_routing import cluster_of, random_writes
 from tests.native.test_fast_merges import KEYS as MERGED_KEYS
 from tests.native.test_fast_merges import PARTITIONS, random_state
 from tests.native.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
@@ -159,6 +160,33 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
             compiled.end()
             cluster.waiting.clear()
         assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
+
+    asyncio.run(scenario())
+
+
+def test_coordinator_survives_damaged_exact_writes_and_replies(clock: Clock) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, taken, cluster = random.Random(6), Counter(), cluster_of(clock)
+        fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
+        fast_path.begin(clock.now, WALL_MS)
+        compiled, writes = fast_path._compiled, [random_writes(rng) for _ in range(100)]
+        requests = [pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:] for one in writes]
+        for request in requests * 200:
+            payload = damaged(rng, request, 1000)
+            if not compiled.submit_payload(lambda *_: handle, payload):
+                continue
+            taken["request"] += 1
+            _, kind, _, *fields = msgpack.unpackb(payload)
+            from_fields(kind, fields)  # Python also finds it valid
+            compiled.end()
+            cluster.gather_all()
+            for node, _, _, frame in cluster.waiting:
+                reply = damaged(rng, cluster.nodes[node].ask(frame)[HEADER_BYTES:])
+                taken["reply"] += compiled.take(fast_path._indexes[node], reply)
+            compiled.hand_over()
+            compiled.end()
+            cluster.waiting.clear()
+        assert all(500 < taken[one] < 15_000 for one in ("request", "reply")), taken
 
     asyncio.run(scenario())
 

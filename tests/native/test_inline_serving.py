@@ -18,6 +18,7 @@ import pytest
 import uvloop
 
 from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
@@ -106,6 +107,23 @@ def test_members_without_c_code_use_uvloop(monkeypatch):
     assert [type(loop) for loop in loops] == [InlineLoop, uvloop.Loop]
     for loop in loops:
         loop.close()
+
+
+@pytest.mark.extended
+def test_exact_writes_are_served_inline_within_their_own_concurrency_limit(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
+            limit = coordinator.exact_requests._limit
+            with counting(monkeypatch, ExactRequests, "_count_begun") as in_python:
+                assert [await client.exact.add("sum") for _ in range(40)] == [*range(1, 41)]
+                assert len(in_python) < 20
+                in_python.clear()
+                limit.in_progress += limit.size
+                assert [await client.exact.add("sum") for _ in range(5)] == [*range(41, 46)]
+                assert len(in_python) >= 5
+
+    run(scenario())
 
 
 @pytest.mark.extended

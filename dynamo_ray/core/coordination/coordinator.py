@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
-from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
     BACKLOG_FACTOR,
@@ -59,21 +58,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         machines = {member.machine for member in ring.members}
         self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
-    def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
-        """Return whether a request may take the fast path.
-
-        `reads` is the number of keys that it reads, which is 0 for a put.
-        """
-        if not self._has_room_for(client, now):
-            return False
-        # The fast path starts all keys at once, but a large read must take turns with others.
-        return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
-
-    def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
-        return self._fairness.weight(client, weight, reads)
-
-    def allowance(self, client: Hashable, now: float) -> Allowance:
+    def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
         """Return the limits within which the C fast path may serve `client` without Python.
 
         Requests within these limits affect neither the concurrency limit nor the fair queue. So
@@ -86,45 +71,24 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         most = self._limits.in_flight
         requests, small = most - self._unanswered, fairness.small_room(client)
         keys, backlog = self._limit.inline_keys, most * BACKLOG_FACTOR
-        return Allowance(weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog)
-
-    def _has_room_for(self, client: Hashable, now: float) -> bool:
-        fairness, limit = self._fairness, self._limit
-        limit.is_shared = fairness.is_shared(client, now)
-        return limit.has_room and self._unanswered < self._limits.in_flight and not fairness.waiting
+        return Allowance(
+            weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog, exact_weight
+        )
 
     def on_inline_ended(self, gets: InlineTotals, puts: InlineTotals, exact: InlineTotals) -> None:
         self.missed.reads += gets.keys
         for is_read, totals in ((True, gets), (False, puts), (True, exact)):
-            if totals.requests:
-                mean_s = totals.total_s / totals.requests
-                self._limit.on_latencies(is_read, totals.requests, totals.quickest_s, mean_s)
-
-    def on_begun(self, request: FastPathRequest) -> None:
-        self._count_begun(request.client, request.weight)
+            self.on_served_inline(is_read, totals)
 
     def on_answered(
         self, request: FastPathRequest, found: int, count: int, now: float
     ) -> list[CoordinatorEffect]:
-        if not request.is_put:
-            self.missed.reads += count if request.kind == ClientGet.KIND else 0
-            self._fairness.on_found(request.client, found, count)
-        took_s = now - request.began
-        self._count_answered(request.client, request.weight, not request.is_put, took_s)
-        return self.on_room(now, request.wall_ms)
-
-    def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
-        """Start queued client requests, now that a request handled in C has freed capacity."""
-        if not self._fairness.waiting:
-            return []
-        self._now, self._wall_ms = now, wall_ms
-        return self._effects()
+        self.missed.reads += count if request.kind == ClientGet.KIND else 0
+        return super().on_answered(request, found, count, now)
 
     def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
-        """Undo the accounting of a request passed from C to Python, to avoid counting it twice."""
-        if not is_answered:
-            self._count_answered(request.client, request.weight, not request.is_put, 0.0)
-        elif isinstance(request.message, ClientGet):
+        super().on_handed_over(request, is_answered)
+        if is_answered and isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:

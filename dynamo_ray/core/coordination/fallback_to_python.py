@@ -5,14 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
+from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import ClientPut
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest, NodeReply
 from dynamo_ray.core.values import value
 
+WRITES = frozenset({ClientPut.KIND, Operate.KIND})
+
 
 @value
 class FastPathRequest:
-    """A client's put or get that C code has started. `message` is None until Python decodes it."""
+    """A client's request that C code has started. `message` is None until Python decodes it.
+
+    `kind` is the kind of the message, except that it is `Operate.KIND` for writes of exact keys.
+    """
 
     to: Callable[[ClientReply], object]
     message: ClientRequest | None
@@ -24,8 +30,8 @@ class FastPathRequest:
     weight: int = 0
 
     @property
-    def is_put(self) -> bool:
-        return self.kind == ClientPut.KIND
+    def is_write(self) -> bool:
+        return self.kind in WRITES
 
 
 class Allowance(NamedTuple):
@@ -37,6 +43,8 @@ class Allowance(NamedTuple):
     `small_weight` bytes per key, and its client's small requests total at most `small_keys` keys. A
     small request with several keys starts only while all clients' small requests total fewer than
     `all_small_keys` keys. Small requests that cannot start wait in a queue of `backlog_keys` keys.
+
+    Writes of exact keys are never small, and count against `exact_weight` instead of `weight`.
     """
 
     weight: int
@@ -46,6 +54,7 @@ class Allowance(NamedTuple):
     small_weight: int = 0
     all_small_keys: int = 0
     backlog_keys: int = 0
+    exact_weight: int = 0
 
 
 class InlineTotals(NamedTuple):

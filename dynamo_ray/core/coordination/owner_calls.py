@@ -16,9 +16,14 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_ray.core.coordination.admission import EXPIRED, refusal
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
-from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
+from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED, ConcurrencyLimit
 from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
-from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest, SentCall, SentCalls
+from dynamo_ray.core.coordination.fallback_to_python import (
+    FastPathRequest,
+    InlineTotals,
+    SentCall,
+    SentCalls,
+)
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
@@ -188,6 +193,58 @@ class BaseCoordinator(ABC, Generic[G, S]):
         for group in [group for group in self._groups if group.deadline <= now]:
             self._on_deadline(group)
         return self._effects()
+
+    # ---- requests on the fast path
+
+    def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
+        """Return whether a request may take the fast path.
+
+        `reads` is the number of keys that it reads, which is 0 for a write.
+        """
+        if not self._has_room_for(client, now):
+            return False
+        # The fast path starts all keys at once, but a large read must take turns with others.
+        return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
+
+    def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
+        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
+        return self._fairness.weight(client, weight, reads)
+
+    def _has_room_for(self, client: Hashable, now: float) -> bool:
+        fairness, limit = self._fairness, self._limit
+        limit.is_shared = fairness.is_shared(client, now)
+        return limit.has_room and self._unanswered < self._limits.in_flight and not fairness.waiting
+
+    def on_begun(self, request: FastPathRequest) -> None:
+        self._count_begun(request.client, request.weight)
+
+    def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
+        """Start queued client requests, now that a request handled in C has freed capacity."""
+        if not self._fairness.waiting:
+            return []
+        self._now, self._wall_ms = now, wall_ms
+        return self._effects()
+
+    def on_answered(
+        self, request: FastPathRequest, found: int, count: int, now: float
+    ) -> list[CoordinatorEffect]:
+        """Count a request that C code has answered, with `found` bytes read from `count` keys."""
+        is_read = not request.is_write
+        if is_read:
+            self._fairness.on_found(request.client, found, count)
+        self._count_answered(request.client, request.weight, is_read, now - request.began)
+        return self.on_room(now, request.wall_ms)
+
+    def on_served_inline(self, is_read: bool, totals: InlineTotals) -> None:
+        """Record the latencies of requests that C code has served without Python."""
+        if totals.requests:
+            mean_s = totals.total_s / totals.requests
+            self._limit.on_latencies(is_read, totals.requests, totals.quickest_s, mean_s)
+
+    def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
+        """Undo the accounting of a request passed from C to Python, to avoid counting it twice."""
+        if not is_answered:
+            self._count_answered(request.client, request.weight, not request.is_write, 0.0)
 
     def take_over(
         self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int

@@ -15,7 +15,7 @@ static PyObject *token_object(const uint8_t *mac, const Slice *state, bool is_wh
 
 /* Return the columns of a PutDone (contexts) or a GetDone (states and MACs). */
 static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
-    if (req->kind == CLIENT_EXACT) return exact_answer_columns(req);
+    if (is_exact(req)) return exact_answer_columns(req);
     PyObject *states = PyList_New(is_put(req) ? 0 : (Py_ssize_t)req->count);
     PyObject *macs = PyList_New((Py_ssize_t)req->count), *columns = NULL;
     bool ok = states != NULL && macs != NULL && sign_rows(coord, req);
@@ -34,7 +34,7 @@ static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
 bool encode_answer(Coordinator *coord, const Pending *req) {
     Buffer *out = &coord->body;
     clear_buffer(out);
-    if (req->kind == CLIENT_EXACT) return encode_exact_answer(out, req);
+    if (is_exact(req)) return encode_exact_answer(out, req);
     if (!sign_rows(coord, req)) return false;
     size_t start =
         begin_frame(out, is_put(req) ? 4 : 6, req->call, is_put(req) ? PUT_DONE : GET_DONE);
@@ -63,7 +63,7 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
 
 size_t found_bytes(const Pending *req) {
     size_t found = 0;
-    for (size_t i = 0; !is_put(req) && i < req->count; i++) found += req->rows[i].value.size;
+    for (size_t i = 0; !is_write(req) && i < req->count; i++) found += req->rows[i].value.size;
     return found;
 }
 
@@ -81,6 +81,8 @@ static void count_answer(Coordinator *coord, const Pending *req) {
     OpStats *stats = &coord->stats[kind_index(req)];
     stats->keys += req->count;
     coord->deletes += req->deletes;
+    for (size_t i = 0; is_exact_write(req) && i < req->count; i++)
+        coord->exact_outcomes[req->exact.kinds.ptr[i]][req->exact.results[i].outcome]++;
     Slice start = {(const uint8_t *)&req->start_time, sizeof req->start_time};
     if (append_bytes(&stats->starts, start)) return;
     stats->starts.failed = false; /* out of memory: record the latency now, which is close enough */

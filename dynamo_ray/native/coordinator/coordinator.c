@@ -1,6 +1,6 @@
 /* A coordinator's fast path: handles simple requests, from the client's request to the answer.
  *
- * The `submit` methods send Mint or Fetch messages to the owners. The `take` methods process
+ * The `submit` methods send Mint, Fetch or Operate to the owners. The `take` methods process
  * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
  *
  * This replaces core/coordination/coordinator.py while the nodes of a route reply as
@@ -104,8 +104,8 @@ static PyObject *stats_tuple(const OpStats *stats) {
 }
 
 static PyObject *coord_stats(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
-    return Py_BuildValue("NNN", stats_tuple(&coord->stats[0]), stats_tuple(&coord->stats[1]),
-                         stats_tuple(&coord->stats[2]));
+    return Py_BuildValue("NNNN", stats_tuple(&coord->stats[0]), stats_tuple(&coord->stats[1]),
+                         stats_tuple(&coord->stats[2]), stats_tuple(&coord->stats[3]));
 }
 
 static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
@@ -228,7 +228,9 @@ static PyMethodDef coord_methods[] = {
      "Return what gets have found since the last call: (key, size) of each key whose repair is "
      "delayed, and the age in ms of each write that an answer missed."},
     {"stats", (PyCFunction)coord_stats, METH_NOARGS,
-     "Return the metrics (gets, puts, exact gets), each as (keys answered, latency histogram)."},
+     "Return (keys answered, latency histogram) for gets, puts, exact gets and exact writes."},
+    {"exact_outcomes", (PyCFunction)coord_exact_outcomes, METH_NOARGS,
+     "Return the numbers of answered exact writes, as a list of (kind, outcome, count)."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -247,8 +249,12 @@ static PyMemberDef coord_members[] = {
      "The age below which the read repair of a version is delayed."},
     {"allows_absolute_ttl", T_BOOL, offsetof(Coordinator, allows_absolute_ttl), 0,
      "Whether all members understand a put with an absolute expiry time."},
+    {"allows_exact_writes", T_BOOL, offsetof(Coordinator, allows_exact_writes), 0,
+     "Whether all nodes understand every kind of exact write."},
+    {"exact_margin_s", T_DOUBLE, offsetof(Coordinator, exact_margin_s), 0,
+     "How much less time than the client an owner gets for an exact write, at most."},
     {"exact_quorum", T_UINT, offsetof(Coordinator, exact_quorum), 0,
-     "The quorum for gets of exact keys, or 0 if they need the slow path."},
+     "The quorum for exact keys, or 0 if they need the slow path."},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -45,6 +45,12 @@ typedef struct {
     bool has_stale_copy; /* some reply differs from `state` */
 } MergedKey;
 
+/* One row of an ExactDone. */
+typedef struct {
+    uint64_t outcome, version, left_ms;
+    Slice value;
+} ExactResult;
+
 /* Memory that is freed with its request. */
 typedef struct Allocation {
     struct Allocation *next;
@@ -78,7 +84,13 @@ struct Pending {
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
-    uint64_t kind; /* of the client's message */
+    uint64_t kind; /* as in ClientRequest */
+    struct {
+        Slice kinds;
+        uint64_t settled_ms, clock; /* the clock is the highest in the owners' replies */
+        ExactResult *results;       /* one for each row; NULL until the first reply */
+        size_t value_bytes;         /* in `results` */
+    } exact;                        /* only for exact writes */
     bool is_strict, is_answered, handed_over;
     bool has_stale_copies; /* the owners' replies to a get differ */
     Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
@@ -111,14 +123,26 @@ typedef struct {
     int64_t keys;
 } Backlog;
 
-/* The kinds of requests that are counted separately: gets, puts and gets of exact keys. */
-enum { REQUEST_KINDS = 3 };
+/* The kinds of requests that are counted separately: gets, puts, exact gets and exact writes. */
+enum { REQUEST_KINDS = 4 };
+enum { WRITE_KINDS = EXACT_RENEW + 1, WRITE_OUTCOMES = OUTCOME_NO_NUMBER + 1 };
 
 static inline int kind_index(const Pending *req) {
-    return req->kind == CLIENT_GET ? 0 : req->kind == CLIENT_PUT ? 1 : 2;
+    return req->kind == CLIENT_GET     ? 0
+           : req->kind == CLIENT_PUT   ? 1
+           : req->kind == CLIENT_EXACT ? 2
+                                       : 3;
 }
 
 static inline bool is_put(const Pending *req) { return req->kind == CLIENT_PUT; }
+
+static inline bool is_exact_write(const Pending *req) { return req->kind == OPERATE; }
+
+static inline bool is_exact(const Pending *req) {
+    return req->kind == CLIENT_EXACT || is_exact_write(req);
+}
+
+static inline bool is_write(const Pending *req) { return is_put(req) || is_exact_write(req); }
 
 static inline Row *row_at(const Group *group, size_t index) {
     return &group->req->rows[group->rows[index]];
@@ -163,6 +187,8 @@ typedef struct {
     uint32_t default_r, default_w; /* default quorum sizes */
     uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
+    double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
+    char allows_exact_writes;      /* all nodes understand every kind of exact write */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     double linger_s, now;
@@ -171,6 +197,7 @@ typedef struct {
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
+    uint64_t exact_outcomes[WRITE_KINDS][WRITE_OUTCOMES]; /* the numbers of answered writes */
     Buffer delayed, missed_ms; /* for `stale_reads`: keys that need repair; ages of missed writes */
     PyObject *answers;
     PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
@@ -179,6 +206,7 @@ typedef struct {
     Buffer body, macs;
     CoordinatorServing serving;
     int64_t unreported, unreported_weight, small_keys; /* of unanswered requests without a handle */
+    int64_t unreported_exact_weight;                   /* exact writes are limited separately */
     Backlog backlog, for_python; /* the second has those that the inline server could not start */
 } Coordinator;
 
@@ -242,8 +270,8 @@ void write_token(uint8_t *token, const uint8_t *mac, Slice state);
 /* Buffer the merges of a minted group. Returns false if out of memory. */
 bool send_merges(Coordinator *coord, Group *group);
 
-/* Return the kind of the message with which a get asks the owners. */
-int fetch_kind(const Pending *req);
+/* Return the kind of the message that a request sends to the node at this index of a route. */
+int message_kind(const Pending *req, uint32_t owner);
 
 /* Buffer a request's first messages. Returns false if out of memory. */
 bool send_all(Coordinator *coord, Pending *req);
@@ -328,7 +356,13 @@ void record_latencies(Coordinator *coord, double now);
  * Returns 1, 0 if the slow path is needed, or -1 on error. */
 int on_fetched_exact(const Coordinator *coord, Group *group, uint32_t owner, Slice payload);
 
-/* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
+/* Process the proposer's reply to an Operate. Returns the same as `on_fetched_exact`. */
+int on_exact_done(const Coordinator *coord, Group *group, Slice payload);
+
+/* The method of the Python type. */
+PyObject *coord_exact_outcomes(Coordinator *coord, PyObject *unused);
+
+/* Return the answer to a request for exact keys, as the frame or the columns of an ExactDone. */
 bool encode_exact_answer(Buffer *out, const Pending *req);
 PyObject *exact_answer_columns(const Pending *req);
 

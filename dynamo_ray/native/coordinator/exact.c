@@ -1,7 +1,11 @@
-/* A coordinator's quorum reads of exact keys, as in core/coordination/quorum_read.py.
+/* The owners' replies about exact keys at a coordinator, and the answer to the client.
  *
- * Once a majority agrees on every key, each row's `value` holds the agreed read reply. A key that
- * has expired, or on which no majority can agree, needs the slow path. */
+ * Gets are quorum reads, as in core/coordination/quorum_read.py. Once a majority agrees on every
+ * key, each row's `value` holds the agreed read reply. A key that has expired, or on which no
+ * majority can agree, needs the slow path.
+ *
+ * A write is sent once, to one owner, so even a failed condition is final (rule known-outcomes).
+ * After any failure, core/coordination/exact_requests.py continues with that copy counted. */
 #include "coordinator/coordinator.h"
 #include "read_replies.h"
 
@@ -88,26 +92,69 @@ int on_fetched_exact(const Coordinator *coord, Group *group, uint32_t owner, Sli
     return count < req->quorum || compare(group, replies, count, due);
 }
 
-static uint64_t left_ms(const Row *row) {
-    uint64_t ttl_ms = decode_read_reply(row->value).ttl_ms;
-    return ttl_ms ? ttl_ms - row->age_ms : 0;
+int on_exact_done(const Coordinator *coord, Group *group, Slice payload) {
+    Pending *req = group->req;
+    if (req->exact.results == NULL)
+        req->exact.results = allocate_for(req, req->count * sizeof(ExactResult));
+    if (req->exact.results == NULL || (group->reply = to_bytes(payload)) == NULL) return -1;
+    ExactResult *results = req->exact.results;
+    const uint8_t *start = slice_of(group->reply).ptr;
+    const uint32_t *rows = group->rows;
+    Reader reader = {start, start + payload.size, false};
+    size_t fields = read_array(&reader), count = group->count;
+    read_uint(&reader); /* the call */
+    if (fields != 8 || read_uint(&reader) != EXACT_DONE || read_array(&reader) != count) return 0;
+    for (size_t i = 0; i < count; i++)
+        if ((results[rows[i]].outcome = read_uint(&reader)) >= WRITE_OUTCOMES) return 0;
+    if (read_array(&reader) != count) return 0;
+    for (size_t i = 0; i < count; i++) results[rows[i]].version = read_uint(&reader);
+    if (read_array(&reader) != count) return 0;
+    for (size_t i = 0; i < count; i++) {
+        results[rows[i]].value = read_bytes(&reader);
+        req->exact.value_bytes += results[rows[i]].value.size;
+    }
+    if (read_array(&reader) != count) return 0;
+    for (size_t i = 0; i < count; i++) results[rows[i]].left_ms = read_uint(&reader);
+    uint64_t clock = read_uint(&reader);
+    req->exact.clock = Py_MAX(req->exact.clock, clock);
+    /* The slow path deals with answers that may be too long. */
+    if (req->exact.value_bytes > Py_MIN(coord->limits.batch_bytes, (uint64_t)LONG_BYTES)) return 0;
+    bool has_failures = read_array(&reader) != 0;
+    return !has_failures && !reader.failed && reader.ptr == reader.end;
+}
+
+PyObject *coord_exact_outcomes(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    PyObject *counts = PyList_New(0);
+    for (int kind = 0; kind < WRITE_KINDS; kind++)
+        for (int outcome = 0; counts != NULL && outcome < WRITE_OUTCOMES; outcome++) {
+            unsigned long long count = coord->exact_outcomes[kind][outcome];
+            if (count && !append_new(counts, Py_BuildValue("iiK", kind, outcome, count)))
+                Py_CLEAR(counts);
+        }
+    return counts;
+}
+
+static ExactResult result_at(const Pending *req, size_t row) {
+    if (is_exact_write(req)) return req->exact.results[row];
+    ReadReply reply = decode_read_reply(req->rows[row].value);
+    uint64_t left_ms = reply.ttl_ms ? reply.ttl_ms - req->rows[row].age_ms : 0;
+    return (ExactResult){OUTCOME_DONE, reply.version, left_ms, reply.value};
 }
 
 bool encode_exact_answer(Buffer *out, const Pending *req) {
     size_t start = begin_frame(out, 8, req->call, EXACT_DONE);
     put_array(out, req->count);
-    for (size_t i = 0; i < req->count; i++) put_uint(out, OUTCOME_DONE);
+    for (size_t i = 0; i < req->count; i++) put_uint(out, result_at(req, i).outcome);
     put_array(out, req->count);
-    for (size_t i = 0; i < req->count; i++)
-        put_uint(out, decode_read_reply(req->rows[i].value).version);
+    for (size_t i = 0; i < req->count; i++) put_uint(out, result_at(req, i).version);
     put_array(out, req->count);
     for (size_t i = 0; i < req->count; i++) {
-        Slice value = decode_read_reply(req->rows[i].value).value;
+        Slice value = result_at(req, i).value;
         put_bytes(out, value.ptr, value.size);
     }
     put_array(out, req->count);
-    for (size_t i = 0; i < req->count; i++) put_uint(out, left_ms(&req->rows[i]));
-    put_uint(out, 0);  /* the clock, which only writes need */
+    for (size_t i = 0; i < req->count; i++) put_uint(out, result_at(req, i).left_ms);
+    put_uint(out, req->exact.clock);
     put_array(out, 0); /* no failures */
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
@@ -115,13 +162,14 @@ bool encode_exact_answer(Buffer *out, const Pending *req) {
 PyObject *exact_answer_columns(const Pending *req) {
     enum { COLUMNS = 4 };
     Py_ssize_t count = (Py_ssize_t)req->count;
-    PyObject *columns = Py_BuildValue("NNNN", PyList_New(count), PyList_New(count),
-                                      PyList_New(count), PyList_New(count));
+    PyObject *columns =
+        Py_BuildValue("NNNNK", PyList_New(count), PyList_New(count), PyList_New(count),
+                      PyList_New(count), (unsigned long long)req->exact.clock);
     for (Py_ssize_t i = 0; columns != NULL && i < count; i++) {
-        ReadReply reply = decode_read_reply(req->rows[i].value);
+        ExactResult one = result_at(req, (size_t)i);
         PyObject *row =
-            Py_BuildValue("iKy#K", OUTCOME_DONE, (unsigned long long)reply.version, reply.value.ptr,
-                          (Py_ssize_t)reply.value.size, (unsigned long long)left_ms(&req->rows[i]));
+            Py_BuildValue("iKy#K", (int)one.outcome, (unsigned long long)one.version, one.value.ptr,
+                          (Py_ssize_t)one.value.size, (unsigned long long)one.left_ms);
         if (row == NULL) Py_CLEAR(columns);
         for (int c = 0; row != NULL && c < COLUMNS; c++)
             PyList_SET_ITEM(PyTuple_GET_ITEM(columns, c), i, Py_NewRef(PyTuple_GET_ITEM(row, c)));

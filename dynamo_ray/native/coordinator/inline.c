@@ -51,9 +51,9 @@ static bool read_allowance(InlineConnection *conn) {
     assert(!conn->server->has_callers);
     PyObject *result = PyObject_CallMethod(conn->handler, "allowance", NULL);
     to->is_known =
-        result != NULL &&
-        PyArg_Parse(result, "(LLLLLLL)", &to->weight, &to->requests, &to->reply_bytes,
-                    &to->small_keys, &to->small_weight, &to->all_small_keys, &to->backlog_keys);
+        result != NULL && PyArg_Parse(result, "(LLLLLLLL)", &to->weight, &to->requests,
+                                      &to->reply_bytes, &to->small_keys, &to->small_weight,
+                                      &to->all_small_keys, &to->backlog_keys, &to->exact_weight);
     Py_XDECREF(result);
     return to->is_known;
 }
@@ -61,7 +61,8 @@ static bool read_allowance(InlineConnection *conn) {
 /* Add an unanswered request without a handle to the counts (`sign` is 1), or remove it (-1). */
 static void count_unreported(Coordinator *coord, Pending *req, int sign) {
     coord->unreported += sign;
-    coord->unreported_weight += sign * (int64_t)req->weight;
+    *(is_exact_write(req) ? &coord->unreported_exact_weight : &coord->unreported_weight) +=
+        sign * (int64_t)req->weight;
     int64_t small_keys = req->weight == 0 ? sign * (int64_t)req->count : 0;
     coord->small_keys += small_keys;
     req->client->small_keys += small_keys;
@@ -92,12 +93,15 @@ static int start_request(Coordinator *coord, InlineConnection *conn, Slice paylo
            latest = coord->now + serving->max_timeout_s;
     if (coord->now >= expires) return 0;
     int64_t weight = (int64_t)weight_of(request), keys = (int64_t)request->count;
-    bool is_small = weight <= keys * allowance->small_weight &&
+    /* Exact writes wait for disks, so they must not use up the room of other requests. */
+    bool is_operate = request->kind == OPERATE;
+    int64_t room = is_operate ? allowance->exact_weight - coord->unreported_exact_weight
+                              : allowance->weight - coord->unreported_weight;
+    bool is_small = !is_operate && weight <= keys * allowance->small_weight &&
                     conn->small_keys + keys <= allowance->small_keys;
     bool has_room =
         is_small ? !is_full(coord, allowance, keys) && (!is_new || may_go_first(coord, conn, keys))
-                 : coord->unreported < allowance->requests &&
-                       coord->unreported_weight + weight <= allowance->weight;
+                 : coord->unreported < allowance->requests && weight <= room;
     if (!has_room && is_small && !conn->is_local && coord->backlog.keys < allowance->backlog_keys) {
         Waiting *waiting = new_waiting(conn, payload, keys, coord->now);
         if (waiting != NULL) backlog_append(&coord->backlog, waiting);
@@ -274,13 +278,15 @@ static bool release(PyObject *path) {
     coord->serving = (CoordinatorServing){0};
     assert(serving.answered == NULL); /* `flush` has run */
     bool all = serving.must_report_all;
-    if (!(all ? coord->unreported : serving.must_report_weighted && coord->unreported_weight) ||
+    bool has_weighted = coord->unreported_weight || coord->unreported_exact_weight;
+    if (!(all ? coord->unreported : serving.must_report_weighted && has_weighted) ||
         (report_unanswered(coord, &coord->open, all) &&
          report_unanswered(coord, &coord->handover, all))) {
         assert(!all || coord->unreported == 0);
-        result = PyObject_CallMethod(
-            serving.handler, "take_back", "NNN", totals_tuple(&serving.totals[0]),
-            totals_tuple(&serving.totals[1]), totals_tuple(&serving.totals[2]));
+        result =
+            PyObject_CallMethod(serving.handler, "take_back", "NNNN",
+                                totals_tuple(&serving.totals[0]), totals_tuple(&serving.totals[1]),
+                                totals_tuple(&serving.totals[2]), totals_tuple(&serving.totals[3]));
     }
     Py_DECREF(serving.handler);
     return succeeded(result);

@@ -35,7 +35,7 @@ static void put_keys(Buffer *out, const Group *group) {
     for (size_t i = 0; i < group->count; i++) put_uint(out, rows[group->rows[i]].partition);
 }
 
-/* Write each row's `value`, which is a value for a Mint and a state for a Merge. */
+/* Write each row's `value`, which is a state for a Merge. */
 static void put_values(Buffer *out, const Group *group) {
     const Row *rows = group->req->rows;
     put_array(out, group->count);
@@ -43,6 +43,17 @@ static void put_values(Buffer *out, const Group *group) {
         const Slice *value = &rows[group->rows[i]].value;
         put_bytes(out, value->ptr, value->size);
     }
+}
+
+static void put_ids(Buffer *out, const Group *group) {
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++)
+        put_bytes(out, row_at(group, i)->put_id.ptr, PUT_ID_SIZE);
+}
+
+static void put_ttls(Buffer *out, const Group *group) {
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, row_at(group, i)->ttl_ms);
 }
 
 static bool send_mint(Coordinator *coord, Group *group) {
@@ -60,11 +71,8 @@ static bool send_mint(Coordinator *coord, Group *group) {
         Slice clock = clock_in(row_at(group, i)->context);
         put_bytes(out, clock.ptr, clock.size);
     }
-    put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++)
-        put_bytes(out, row_at(group, i)->put_id.ptr, PUT_ID_SIZE);
-    put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++) put_uint(out, row_at(group, i)->ttl_ms);
+    put_ids(out, group);
+    put_ttls(out, group);
     put_bytes_head(out, 0); /* no hint */
     return end_message(peer, group, 0, start);
 }
@@ -92,13 +100,40 @@ bool send_merges(Coordinator *coord, Group *group) {
     return true;
 }
 
-int fetch_kind(const Pending *req) { return req->kind == CLIENT_EXACT ? FETCH_EXACT : FETCH; }
+/* Send exact writes to the first healthy owner, which will be their proposer. */
+static bool send_operate(Coordinator *coord, Group *group) {
+    Peer *peer = &coord->peers[group->route->nodes[0]];
+    const Pending *req = group->req;
+    const uint8_t *kinds = req->exact.kinds.ptr;
+    double until = req->deadline - Py_MIN(coord->exact_margin_s, (req->deadline - coord->now) / 4);
+    bool has_level = false;
+    for (size_t i = 0; i < group->count; i++) has_level |= kinds[group->rows[i]] == EXACT_RENEW;
+    size_t start = begin_message(peer, group, 13 + has_level, OPERATE, until - coord->now);
+    Buffer *out = &peer->out;
+    put_keys(out, group);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, kinds[group->rows[i]]);
+    put_values(out, group);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) append_bytes(out, row_at(group, i)->context);
+    put_ttls(out, group);
+    put_ids(out, group);
+    put_uint(out, req->exact.settled_ms);
+    put_bool(out, false); /* no other copy of these writes exists */
+    if (has_level) put_uint(out, RENEW_LEVEL);
+    return end_message(peer, group, 0, start);
+}
+
+int message_kind(const Pending *req, uint32_t owner) {
+    if (is_put(req)) return owner == 0 ? MINT : MERGE;
+    return is_exact_write(req) ? OPERATE : is_exact(req) ? FETCH_EXACT : FETCH;
+}
 
 static bool send_fetches(Coordinator *coord, Group *group) {
     double left_s = group->req->deadline - coord->now;
     for (uint32_t i = 0; i < group->route->owners; i++) {
         Peer *peer = &coord->peers[group->route->nodes[i]];
-        size_t start = begin_message(peer, group, 6, fetch_kind(group->req), left_s);
+        size_t start = begin_message(peer, group, 6, message_kind(group->req, i), left_s);
         put_keys(&peer->out, group);
         if (!end_message(peer, group, i, start)) return false;
     }
@@ -108,7 +143,10 @@ static bool send_fetches(Coordinator *coord, Group *group) {
 bool send_all(Coordinator *coord, Pending *req) {
     for (size_t g = 0; g < req->group_count; g++) {
         Group *group = &req->groups[g];
-        if (!(is_put(req) ? send_mint(coord, group) : send_fetches(coord, group))) return false;
+        bool is_sent = is_put(req)           ? send_mint(coord, group)
+                       : is_exact_write(req) ? send_operate(coord, group)
+                                             : send_fetches(coord, group);
+        if (!is_sent) return false;
     }
     return true;
 }

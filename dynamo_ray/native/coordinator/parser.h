@@ -11,7 +11,9 @@ typedef struct {
 
 typedef struct {
     uint64_t call, expires_ms; /* set only if the request was parsed from a frame */
-    uint64_t kind;             /* a CLIENT_EXACT has only gets */
+    uint64_t kind;             /* a ClientExact is CLIENT_EXACT with only gets, OPERATE with none */
+    Slice kinds;               /* of exact writes, one byte for each */
+    uint64_t settled_ms;       /* of exact writes */
     bool is_strict;
     uint32_t quorum; /* the quorum size (R or W), or 0 for the default */
     Row *rows;       /* reused for the next request */
@@ -19,7 +21,10 @@ typedef struct {
 } ClientRequest;
 
 /* Parse a request into rows that point into the input. Both return false if it needs the slow path:
- * it is invalid, exceeds a limit, is a retried put, or writes an exact key. */
+ * it is invalid, exceeds a limit, is a retried write, or both reads and writes exact keys.
+ *
+ * The `context` of an exact write is its condition, still encoded. For exact writes, `columns` has
+ * one item: the fields of the ClientExact as a msgpack array. */
 bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
                        size_t size);
 bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns);

@@ -63,7 +63,7 @@ PyObject *messages_of(const Pending *req) {
         const Group *group = &req->groups[g];
         const Slice *key = &req->rows[group->rows[0]].key;
         for (uint32_t i = 0; messages != NULL && i < group->sent; i++) {
-            int kind = !is_put(req) ? fetch_kind(req) : i == 0 ? MINT : MERGE;
+            int kind = message_kind(req, i);
             bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
             PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
             PyObject *message =

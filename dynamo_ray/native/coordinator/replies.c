@@ -58,6 +58,7 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
         rc = fields == 4 && kind == FETCHED ? on_fetched(coord, group, call.owner, reader, payload)
                                             : 0;
     else if (req->kind == CLIENT_EXACT) rc = on_fetched_exact(coord, group, call.owner, payload);
+    else if (is_exact_write(req)) rc = on_exact_done(coord, group, payload);
     else if (call.owner == 0)
         rc = fields == 5 && kind == MINTED ? on_minted(coord, group, reader, payload) : 0;
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;

@@ -74,25 +74,26 @@ uint64_t weight_of(const ClientRequest *request) {
     return weight;
 }
 
-/* Return whether the slow path must check the puts, because it may have to refuse some. */
+/* Return whether the slow path must check the writes, because it may have to refuse some. */
 static bool may_be_refused(const Coordinator *coord, const ClientRequest *request) {
     for (size_t i = 0; !coord->allows_absolute_ttl && i < request->count; i++)
         if (request->rows[i].ttl_ms > TTL_MAX_MS) return true;
-    return !has_valid_contexts(coord, request);
+    return request->kind == OPERATE ? !coord->allows_exact_writes
+                                    : !has_valid_contexts(coord, request);
 }
 
 Pending *prepare(Coordinator *coord) {
     const ClientRequest *request = &coord->parsed;
-    bool writes = request->kind == CLIENT_PUT;
+    bool puts = request->kind == CLIENT_PUT, writes = puts || request->kind == OPERATE;
     if (writes && may_be_refused(coord, request)) return NULL;
     uint32_t fallback = writes ? coord->default_w : coord->default_r;
     uint32_t quorum = request->quorum ? request->quorum : fallback;
-    if (request->kind == CLIENT_EXACT) quorum = coord->exact_quorum;
+    if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
     size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];
-        bool is_fast = quorum <= (writes && !request->is_strict ? route->copies : route->owners);
-        if (writes && coord->peers[route->nodes[0]].is_slow) return NULL;
+        bool is_fast = quorum <= (puts && !request->is_strict ? route->copies : route->owners);
+        if (puts && coord->peers[route->nodes[0]].is_slow) return NULL;
         for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->owners); i++)
             is_fast = open_peer(coord, &coord->peers[route->nodes[i]]);
         if (!is_fast) return NULL;
@@ -104,7 +105,12 @@ Pending *prepare(Coordinator *coord) {
     req->is_strict = request->is_strict;
     req->start_time = coord->now;
     req->wall_ms = coord->wall_ms;
-    for (size_t i = 0; writes && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
+    for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
+    if (is_exact_write(req)) {
+        req->quorum = 1; /* the proposer replies for the majority */
+        req->exact.kinds = request->kinds;
+        req->exact.settled_ms = request->settled_ms;
+    }
     req->weight = weight_of(request);
     return req;
 }
@@ -117,9 +123,10 @@ bool copy_payload(Pending *req, Slice payload) {
     req->source = to_bytes(payload);
     if (req->source == NULL) return false;
     req->payload = slice_of(req->source);
+    move_slice(&req->exact.kinds, payload.ptr, req->payload.ptr);
     for (size_t i = 0; i < req->count; i++) {
         move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
-        if (!is_put(req)) continue;
+        if (!is_write(req)) continue;
         move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
         move_slice(&req->rows[i].context, payload.ptr, req->payload.ptr);
         move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
@@ -151,7 +158,8 @@ PyObject *coord_submit(Coordinator *coord, PyObject *args) {
     if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
                           &request->quorum))
         return NULL;
-    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT) return PyLong_FromLong(0);
+    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT && kind != OPERATE)
+        return PyLong_FromLong(0);
     request->kind = (uint64_t)kind;
     request->is_strict = is_strict;
     Pending *req = read_client_columns(request, &coord->limits, columns) ? prepare(coord) : NULL;

@@ -16,7 +16,8 @@ typedef struct FastPath FastPath;
 /* The limits for a client's requests during inline serving; see Allowance in core/coordination. */
 typedef struct {
     bool is_known;
-    long long weight, requests, reply_bytes, small_keys, small_weight, all_small_keys, backlog_keys;
+    long long weight, requests, reply_bytes, small_keys, small_weight, all_small_keys, backlog_keys,
+        exact_weight;
 } Allowance;
 
 /* A connection, as the inline server sees it. */

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import product
 from typing import Any, Protocol
 
-from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Outcome
+from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
@@ -40,7 +40,12 @@ _EXACT |= {Kind.SET: "exact_put", Kind.EXPIRE: "exact_put", Kind.INSPECT: "exact
 _BASE_OPS = ("get", "put", "delete")
 _BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
 KEYS = "keys"  # one page of a key listing counts once, however many keys it has
-OPERATIONS = {ClientGet.KIND: "get", ClientPut.KIND: "put", ClientExact.KIND: _EXACT[Kind.GET]}
+OPERATIONS = {
+    ClientGet.KIND: "get",
+    ClientPut.KIND: "put",
+    ClientExact.KIND: _EXACT[Kind.GET],
+    Operate.KIND: _EXACT[Kind.PUT],
+}
 """The Prometheus label `op` for each kind of request that the C fast path serves."""
 _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
@@ -49,6 +54,7 @@ class FastPathCounts(Protocol):
     @property
     def deletes(self) -> int: ...
     def stats(self) -> Sequence[tuple[int, Any]]: ...
+    def exact_outcomes(self) -> Sequence[tuple[int, int, int]]: ...
 
 
 class ClientMetrics:
@@ -93,7 +99,7 @@ class ClientMetrics:
 
     def metrics(self, fast_path: FastPathCounts | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)
-        ends.update({(op, OK): keys for op, keys in fast_path_keys(fast_path).items() if keys})
+        ends.update(_fast_path_outcomes(fast_path))
         fast = fast_path.stats() if fast_path else ()
         for op, (_, row) in zip(OPERATIONS.values(), fast, strict=False):
             took[op] = took.get(op, Histogram()) + Histogram(*row)
@@ -109,13 +115,20 @@ class ClientMetrics:
 def fast_path_keys(fast_path: FastPathCounts | None) -> dict[str, int]:
     """Return the number of keys that the C fast path has served, by operation, such as "get"."""
     keys = dict.fromkeys((*_BASE_OPS, *OPERATIONS.values()), 0)
-    if fast_path is not None:
-        keys.update(
-            zip(OPERATIONS.values(), (count for count, _ in fast_path.stats()), strict=True)
-        )
-        keys["put"] -= fast_path.deletes
-        keys["delete"] = fast_path.deletes
+    for (op, _), count in _fast_path_outcomes(fast_path).items():
+        keys[op] = keys.get(op, 0) + count
     return keys
+
+
+def _fast_path_outcomes(fast_path: FastPathCounts | None) -> Counter[tuple[str, str]]:
+    ends: Counter[tuple[str, str]] = Counter()
+    if fast_path is not None:
+        gets, puts, exact_gets, _ = (count for count, _ in fast_path.stats())
+        ends["get", OK], ends["put", OK] = gets, puts - fast_path.deletes
+        ends["delete", OK], ends[_EXACT[Kind.GET], OK] = fast_path.deletes, exact_gets
+        for kind, outcome, count in fast_path.exact_outcomes():
+            ends[_EXACT[kind], _EXACT_OUTCOMES[outcome]] += count
+    return +ends  # without the zeros
 
 
 def op_label(message: Any) -> str:

@@ -20,17 +20,19 @@ import msgpack
 from dynamo_ray.core.coordination import coordinator as coordination
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
-from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT, ExactRequests
+from dynamo_ray.core.coordination.exact_requests import MARGIN_S, MIN_TICKS_TO_WAIT, ExactRequests
 from dynamo_ray.core.coordination.fallback_to_python import (
+    WRITES,
     Allowance,
     FastPathRequest,
     InlineTotals,
     SentCall,
     SentCalls,
 )
+from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.routing import Route, stand_ins_of
-from dynamo_ray.core.messages.encoding import from_fields
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Operate
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -67,7 +69,12 @@ MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within
 MAX_BACKLOG_S = 0.12
 NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
 RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
-ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
+ANSWERS = {
+    ClientGet.KIND: GetDone,
+    ClientPut.KIND: PutDone,
+    ClientExact.KIND: ExactDone,
+    Operate.KIND: ExactDone,
+}
 
 
 class SlowPath(Member):
@@ -80,6 +87,12 @@ class SlowPath(Member):
     answers: ClientMetrics
     requests = 0
     leaving = allows_absolute_ttl = False
+    has_more_exact = False  # all nodes have the feature level MORE_EXACT
+
+    def admitting(self, kind: int) -> EffectRunner:
+        """Return the runner whose admission control counts fast-path requests of this kind."""
+        # Exact gets wait for no disk, so they count with the ordinary requests.
+        return self.exact if kind == Operate.KIND else self.ordinary
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
         raise NotImplementedError
@@ -93,12 +106,13 @@ class CoordinatorFastPath:
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
         self._slow: frozenset[bytes] = frozenset()  # as the C code knows them
+        self._routing = server.coordinator.routing  # as the C code knows it
         self._has_routes = False
         self._is_draining = False
         self._checking: asyncio.Task[None] | None = None
         self._restarting: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
-        compiled.recent_ms = RECENT_MS
+        compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
 
     @property
     def in_flight(self) -> int:
@@ -116,6 +130,10 @@ class CoordinatorFastPath:
         """
         return self._compiled.stats()
 
+    def exact_outcomes(self) -> list[tuple[int, int, int]]:
+        """Return (kind, outcome, count) for the exact writes that the fast path has answered."""
+        return self._compiled.exact_outcomes()
+
     def submit(
         self,
         message: ClientPut | ClientGet | ClientExact,
@@ -128,23 +146,29 @@ class CoordinatorFastPath:
 
         If so, `answer` is called with the reply. Otherwise the caller must serve it in Python.
         """
-        compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
+        compiled, kind, wall = self._compiled, message.KIND, wall_ms()
         if isinstance(message, ClientExact):
             options, is_simple = RequestOptions(0, True), not any(message.kinds)
+            if READS.isdisjoint(message.kinds):
+                kind, is_simple = Operate.KIND, not message.again
         else:
             options, is_simple = message.options, message.options.is_basic
-        reads = 0 if isinstance(message, ClientPut) else len(message.keys)
+        machine = self._server.admitting(kind).machine
+        reads = 0 if kind in WRITES else len(message.keys)
         if not (
             is_simple and machine.allows_fast_path(client, reads, now) and self.begin(now, wall)
         ):
             return False
-        begun = FastPathRequest(answer, message, message.KIND, client, deadline, now, wall)
+        begun = FastPathRequest(answer, message, kind, client, deadline, now, wall)
+        columns: tuple[Any, ...]
         if isinstance(message, ClientPut):
             puts = message.contexts, message.put_ids, message.ttls_ms
             columns = tuple(map(tuple, (message.keys, message.values, *puts)))
+        elif kind == Operate.KIND:
+            columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.submit(begun, columns, message.KIND, options.strict, options.quorum)
+        weight = compiled.submit(begun, columns, kind, options.strict, options.quorum)
         if weight:
             weight = machine.weight_of(client, weight, reads)
             begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
@@ -195,11 +219,12 @@ class CoordinatorFastPath:
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
         """Count the requests that the C fast path served, and resume unfinished ones in Python.
 
-        `by_kind` holds three tuples of counters: for gets, puts and linearizable requests.
+        `by_kind` holds four tuples of counters: for gets, puts, exact gets and exact writes.
         """
-        gets, puts, exact = map(InlineTotals._make, by_kind)
+        gets, puts, exact, writes = map(InlineTotals._make, by_kind)
         self._server.coordinator.on_inline_ended(gets, puts, exact)
-        self._server.requests += gets.requests + puts.requests + exact.requests
+        self._server.exact_requests.on_served_inline(False, writes)
+        self._server.requests += gets.requests + puts.requests + exact.requests + writes.requests
         self.end()
         while self._admit_waiting(0.0):
             pass
@@ -237,7 +262,7 @@ class CoordinatorFastPath:
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
         now = runtime.monotonic()
-        for act, some in ((self._hand_over, left), (self._answer, answers)):
+        for act, some in ((partial(self._hand_over, self._routing), left), (self._answer, answers)):
             for one in some:
                 try:
                     act(now, *one)
@@ -248,6 +273,7 @@ class CoordinatorFastPath:
 
     def _hand_over(
         self,
+        routed_by: RoutingContext,
         now: float,
         begun: FastPathRequest,
         is_answered: bool,
@@ -260,9 +286,14 @@ class CoordinatorFastPath:
             message = from_fields(kind, fields)
         answer = server.answers.instrument(message, begun.began, begun.to)
         begun = replace(begun, message=message, to=answer)
-        # Admission control counts the fast path's exact gets with the ordinary requests.
-        server.coordinator.on_handed_over(begun, is_answered)
-        runner = server.exact if begun.kind == ClientExact.KIND else server.ordinary
+        admitting = server.admitting(begun.kind)
+        admitting.machine.on_handed_over(begun, is_answered)
+        runner = server.exact if isinstance(message, ClientExact) else server.ordinary
+        if begun.kind == Operate.KIND and not server.exact_requests.can_replay(routed_by):
+            # An earlier handover or answer has changed the routing, so a replay would overlook the
+            # copies in flight. Continue as with a client's retry (rule known-outcomes).
+            assert isinstance(message, ClientExact)
+            begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
         out, awaited = runner.machine.take_over(begun, is_answered, sent, now, wall_ms())
         for effect, call in awaited:
             connection = self._connections[self._indexes[effect.node]]
@@ -270,8 +301,8 @@ class CoordinatorFastPath:
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
             runner.await_call(connection, call.call, effect.call, left_s)
         runner.perform(out)
-        if runner is server.exact:
-            server.ordinary.perform(server.coordinator.on_room(now, wall_ms()))
+        if runner is not admitting:
+            admitting.perform(admitting.machine.on_room(now, wall_ms()))
 
     def _answer(
         self,
@@ -282,8 +313,9 @@ class CoordinatorFastPath:
         done: bytes | tuple[Any, ...],
     ) -> None:
         # `done` is an encoded reply frame for a remote client, and otherwise the reply's fields.
-        if out := self._server.coordinator.on_answered(begun, found, keys, now):
-            self._server.ordinary.perform(out)
+        admitting = self._server.admitting(begun.kind)
+        if out := admitting.machine.on_answered(begun, found, keys, now):
+            admitting.perform(out)
         if type(done) is not bytes:
             begun.to(ANSWERS[begun.kind](*done))
             return
@@ -364,7 +396,7 @@ class CoordinatorFastPath:
 
     def _load_routes(self) -> None:
         server, compiled = self._server, self._compiled
-        routing = server.coordinator.routing
+        routing = self._routing = server.coordinator.routing
         for node, peer in server.peers.items():
             index = self._indexes.setdefault(node, len(self._indexes))
             if index == len(self._nodes):
@@ -383,6 +415,7 @@ class CoordinatorFastPath:
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         compiled.allows_absolute_ttl = server.allows_absolute_ttl
+        compiled.allows_exact_writes = server.has_more_exact
         self._has_routes = True
 
     def _connect(self, index: int) -> None:
@@ -401,8 +434,8 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads, derived from its cost `weight`; 0 for a put."""
-    return 0 if kind == ClientPut.KIND else weight // KEY_COST
+    """Return how many keys a request reads, derived from its cost `weight`; 0 for a write."""
+    return 0 if kind in WRITES else weight // KEY_COST
 
 
 class ClientFrames:
@@ -435,7 +468,7 @@ class ClientFrames:
 
     def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:
         connection, now, expires = self._connection, self._now, expires_ms / 1000
-        machine = self._server.coordinator
+        machine = self._server.admitting(kind).machine
         if now >= expires or not machine.allows_fast_path(connection, _reads(kind, weight), now):
             return None
         deadline = min(expires, now + self._server.settings.times.timeout_max_s)
@@ -456,11 +489,11 @@ class ClientFrames:
         Unless `is_answered`, the request is also added to the coordinator's requests in flight.
         """
         server, connection = self._server, self._connection
-        to = server.to(connection, call)
-        weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))
+        to, machine = server.to(connection, call), server.admitting(kind).machine
+        weight = machine.weight_of(connection, weight, _reads(kind, weight))
         begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
         if not is_answered:  # otherwise it is part of the inline server's totals
-            server.coordinator.on_begun(begun)
+            machine.on_begun(begun)
             server.requests += 1
         return begun
 
@@ -470,8 +503,8 @@ class ClientFrames:
     def allowance(self) -> Allowance:
         if self._server.leaving:
             return Allowance(0, 0, 0)
-        connection = self._connection
-        allowed = self._server.coordinator.allowance(connection, runtime.monotonic())
+        connection, exact_room = self._connection, self._server.exact_requests.inline_room
+        allowed = self._server.coordinator.allowance(connection, runtime.monotonic(), exact_room)
         if allowed.reply_bytes > connection.max_frame_bytes:
             return allowed._replace(reply_bytes=connection.max_frame_bytes)
         return allowed

@@ -88,7 +88,6 @@ class CoordinatorServer(SlowPath):
         self.watches = WatchRunner(self)
         self.answers = ClientMetrics()
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
-        self._nodes_watch = False
         self._fast_path = fast_path_for(self)
         self._check_level()
 
@@ -134,7 +133,7 @@ class CoordinatorServer(SlowPath):
     def _poll(self, poll: ClientPoll, answer: Callable[[Any], None], client: Hashable) -> None:
         if self.leaving or self._closing:
             answer(SHUTTING_DOWN)
-        elif not self._nodes_watch:
+        elif not self.has_more_exact:
             answer(NEEDS_UPGRADE)
         else:  # a call through Ray is not held, because it occupies one of the actor's threads
             self.watches.ask(poll, answer, may_hold=client is not None)
@@ -308,12 +307,15 @@ class CoordinatorServer(SlowPath):
     def _check_level(self) -> None:
         for service in self.add_ons:
             service.on_levels(self._features.nodes_support)
-        self._nodes_watch = self._features.nodes_support(Level.MORE_EXACT)
-        features = self._features
-        levels = features.nodes_support(Level.QUORUM_READS), features.all_support(Level.ENDS)
-        if levels != (self.exact_requests.has_quorum_reads, self.allows_absolute_ttl):
+        features, exact = self._features, self.exact_requests
+        levels = (
+            features.nodes_support(Level.QUORUM_READS),
+            features.nodes_support(Level.MORE_EXACT),
+            features.all_support(Level.ENDS),
+        )
+        if levels != (exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl):
             self._reset_fast_path()
-            self.exact_requests.has_quorum_reads, self.allows_absolute_ttl = levels
+            exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:

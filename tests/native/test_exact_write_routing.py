@@ -1,0 +1,188 @@
+"""Tests that a coordinator treats writes of exact keys alike on its fast path and its slow path."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.exact import OPERATIONS, ClientExact, ExactDone, Kind
+from dynamo_ray.core.messages.messages import Code, Failure
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
+from dynamo_ray.wire.frames import FrameReader, pack
+from tests.native.test_coordinator_fast_path import NODES, Clock, Cluster, outcome
+from tests.native.test_coordinator_fast_path import clock as clock
+from tests.native.test_node_fast_path import NOW_MS, compiled
+
+pytestmark = compiled
+PUT = ClientExact([b"key"], [1], [b"value"], [None], [0], [bytes(16)])
+CODES = Code.UNKNOWN, Code.UNAVAILABLE, Code.EXPIRED, Code.NO_MEMORY
+
+
+class ScriptedProposer:
+    """Answers each write with a random result, or at the rate `faults` with a failure."""
+
+    def __init__(self, node: bytes, faults: float) -> None:
+        self._node, self._faults = node, faults
+
+    def ask(self, frame: bytes) -> bytes:
+        ((call, kind, _, _, *fields),) = FrameReader().feed(frame)
+        ids = from_fields(kind, fields).ids
+        rng = random.Random(self._node + ids[0])
+        reply = ExactDone(
+            [rng.randrange(3) for _ in ids],
+            [rng.getrandbits(50) for _ in ids],
+            [rng.choice((None, b"", id_)) for id_ in ids],
+            [rng.randrange(500) for _ in ids],
+            rng.getrandbits(40),
+            [Failure(0, int(rng.choice(CODES)), 2, 1)] * (rng.random() < self._faults),
+        )
+        return pack((call, reply.KIND, *to_fields(reply)))
+
+    def records(self) -> None: ...
+
+
+def cluster_of(clock: Clock, with_fast_path: bool = True, faults: float = 0) -> Cluster:
+    clock.now = NOW_MS / 1000
+    cluster = Cluster(clock, with_fast_path)
+    cluster.nodes = {node: ScriptedProposer(node, faults) for node in NODES}
+    cluster.server.exact_requests.has_quorum_reads = cluster.server.has_more_exact = True
+    cluster.server.exact_requests._limit.size = 1 << 40
+    return cluster
+
+
+def random_writes(rng: random.Random, for_redis: bool = False) -> ClientExact:
+    kinds = [Kind.PUT, Kind.DELETE, Kind.ADD, Kind.RENEW, *[Kind.SET, Kind.EXPIRE] * for_redis]
+    conditions = [None, 0, 300, 2**63 - 1, *[-1, -100, -1000, -(2**20), -(2**50)] * for_redis]
+    rows = []
+    for kind in rng.choices(kinds, k=rng.choice((1, 1, 2, 20))):
+        value = b"%d" % rng.randint(-99, 99) if OPERATIONS[kind].takes_value else None
+        ttl_ms = 900 if kind == Kind.RENEW else rng.choice((0, 70_000, KEEP_TTL))
+        key, condition = b"%d" % rng.randrange(50), rng.choice(conditions)
+        rows.append((key, int(kind), value, condition, ttl_ms, rng.randbytes(16)))
+    return ClientExact(*zip(*rows, strict=True), rng.getrandbits(40))
+
+
+def play(seed: int, cluster: Cluster, faults: float) -> None:
+    rng = random.Random(seed)
+    for number in range(30):
+        is_local, timeout_s = rng.random() < 0.3, rng.choice((0.5, 1.0))
+        message = replace(random_writes(rng, is_local), again=rng.random() < faults)
+        if is_local:
+            cluster.ask(number, message, timeout_s)
+        else:
+            cluster.ask_by_wire([(number, message)], rng.choice((0, 0, 5, 20)), timeout_s)
+        while cluster.waiting and rng.random() < 0.7:
+            how = rng.choice(("refused", "expired", "nonsense", "lost")) * (rng.random() < faults)
+            cluster.pass_on([rng.randrange(len(cluster.waiting))], how)
+        if rng.random() < faults:
+            cluster.server._reset_fast_path()  # a handover at any point changes nothing
+        if rng.random() < faults:
+            cluster.clock.now += rng.choice((0.125, 0.25, 1.5))
+            cluster.tick()
+        if rng.random() < faults:
+            node = rng.choice(NODES)
+            if cluster.server.peers[node].connection is None:
+                cluster.connect(node)
+            elif rng.random() < 0.5:
+                cluster.lose(node)
+            else:
+                cluster.suspect(cluster.suspected ^ {node})
+            cluster.gather_all()
+    cluster.drain(together=False)
+    cluster.clock.now += 2
+    cluster.tick()
+
+
+@pytest.mark.parametrize("faults", [0, 0.05, 0.2])
+def test_coordinator_forwards_exact_writes_alike_in_c_and_python(
+    clock: Clock, faults: float
+) -> None:
+    async def scenario() -> None:
+        answered_in_c = 0
+        for seed in range(8):
+            outcomes = []
+            for with_fast_path in (False, True):
+                play(seed, cluster := cluster_of(clock, with_fast_path, faults), faults)
+                outcomes.append(outcome(cluster))
+            assert outcomes[0] == outcomes[1], seed
+            server = cluster.server
+            assert len(cluster.answers) == 30 and not server.exact_requests._limit.in_progress
+            keys = sum(fast_path_keys(server._fast_path).values())
+            assert faults or keys == sum(len(one.outcomes) for _, one in cluster.answers)
+            answered_in_c += keys
+        assert answered_in_c > 30
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"kinds": [int(Kind.SET)]},
+        {"kinds": [int(Kind.EXPIRE)], "values": [None]},
+        {"kinds": [int(Kind.RESTORE)]},
+        {"kinds": [int(Kind.DELETE)]},
+        *({"kinds": [int(Kind.ADD)], "values": [one]} for one in (None, b"-", b"1x", b"1" * 20)),
+        *(
+            {"kinds": [int(Kind.RENEW)], "values": [None], "ttls_ms": [one]}
+            for one in (0, KEEP_TTL)
+        ),
+        *({"conditions": [one]} for one in (-1, -1000, 2**63)),
+        {"values": [None]},
+        {"ttls_ms": [KEEP_TTL + 1]},
+        {"ids": [bytes(15)]},
+        {"settled_ms": 2**63},
+    ],
+)
+def test_invalid_exact_write_reaches_no_owner(clock: Clock, fields: dict[str, Any]) -> None:
+    async def scenario() -> None:
+        cluster = cluster_of(clock)
+        cluster.ask_by_wire([(0, replace(PUT, **fields))])
+        assert not cluster.said and cluster.answers[0][1].code == Code.BAD_REQUEST
+
+    asyncio.run(scenario())
+
+
+def test_exact_writes_take_the_slow_path_while_a_node_runs_an_older_release(clock: Clock) -> None:
+    async def scenario() -> None:
+        cluster = cluster_of(clock)
+        cluster.server.has_more_exact = False
+        cluster.ask_by_wire([(0, PUT)])
+        assert cluster.said and not cluster.server._fast_path.in_flight
+
+    asyncio.run(scenario())
+
+
+def test_write_stays_unknown_if_the_routing_changes_before_its_handover(clock: Clock) -> None:
+    async def scenario() -> None:
+        cluster = cluster_of(clock)
+        cluster.ask_by_wire([(0, PUT)])
+        everyone = frozenset(NODES)
+        cluster.server.exact_requests.on_suspected(everyone, everyone, clock.now, clock.wall_ms)
+        cluster.server._reset_fast_path()
+        clock.now += 2
+        cluster.tick()
+        assert [one.code for one in cluster.answers[0][1].failures] == [Code.UNKNOWN]
+
+    asyncio.run(scenario())
+
+
+def test_values_of_failed_conditions_are_dropped_if_they_exceed_the_batch_limit(
+    clock: Clock,
+) -> None:
+    async def scenario() -> None:
+        cluster = cluster_of(clock)
+        cluster.ask(0, PUT)
+        ((node, _, call, _),) = cluster.waiting
+        reply = ExactDone([1], [7], [bytes(cluster.server.settings.limits.batch_bytes + 1)], [0])
+        frame = pack((call, reply.KIND, *to_fields(reply)))
+        cluster.server.peers[node].connection.data_received(frame)
+        assert not any(cluster.answers[0][1].values)
+
+    asyncio.run(scenario())
