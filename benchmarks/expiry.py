@@ -87,11 +87,11 @@ async def run(ttls_s: Sequence[float], seconds: float) -> None:
         name = f"lifetime of {ttl_s:g} s" if ttl_s else "no lifetime"
         print(name, flush=True)
         results[name] = rates(await write(ttl_s, seconds))
-    _, base_us = results["no lifetime"]
+    base_per_s, base_us = results["no lifetime"]
     for name, (per_s, cpu_us) in results.items():
         print(
-            f"{name}: {per_s:,.0f} writes/s, {cpu_us:.0f} µs of CPU time each,"
-            f" of which {1 - base_us / cpu_us:.0%} are for expiry"
+            f"{name}: {per_s:,.0f} writes/s ({per_s / base_per_s:.2f} of the first),"
+            f" {cpu_us:.0f} µs of CPU time each, of which {1 - base_us / cpu_us:.0%} are for expiry"
         )
 
 

@@ -6,6 +6,9 @@
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
 no longer be retried. A value without a lifetime is in no index, and costs nothing.
 
+A busy node leaves a short expired value until its tombstone can be removed at once, which saves a
+Paxos round. It also collects a partition's keys together, as each removal logs its GC watermark.
+
 The partition's first reachable owner does this work. The other owners wait longer before they do
 the same, in case the first one lacks the key or has failed.
 
@@ -26,7 +29,7 @@ from dynamo_ray.core.exact.content import (
     ID_RETENTION_MS,
 )
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.exact.due_index import DueIndex
+from dynamo_ray.core.exact.due_index import BUCKET_MS, DueIndex
 from dynamo_ray.core.exact.gc_rules import Garbage
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.removal import Remover
@@ -42,6 +45,8 @@ FIRST_BACKOFF_SHARE = 64  # the pause after a failure doubles from this share of
 COMPACTION_PAUSE_SHARE = 4  # a partition's compactions are this share of ID_RETENTION_MS apart
 MAX_PAUSES = 32  # how much longer that pause gets while compactions fail to clear a cutoff
 COMPACTION_KEYS_SHARE = 4  # a compaction lists all keys, so it waits for this share of tombstones
+BUSY_OPERATIONS, BUSY_WINDOW_MS = 500, 1000  # a node is busy with so many operations in this time
+BUSY_PERIOD_SHARE = 32  # it then collects in each partition once in this share of ID_RETENTION_MS
 QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
@@ -69,6 +74,8 @@ class GarbageCollector:
         """The partitions whose registers must still be indexed."""
         self._walking: tuple[int, list[bytes]] = 0, []
         self._operations = 0
+        self._window_end_ms = self._window_operations = 0
+        self._is_busy = False
         self._credit: Counter[Garbage] = Counter()  # how many keys the next batch may have
         self._wake_ms: int | None = None
         self._now_ms = 0
@@ -79,6 +86,7 @@ class GarbageCollector:
 
     def on_operations(self, count: int) -> None:
         self._operations += count
+        self._window_operations += count
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
@@ -93,6 +101,9 @@ class GarbageCollector:
             self._ranks = {}
             # Where this node has become the first owner, its keys must not wait for another one.
             self._unseen.update(p for p, rank in before.items() if rank and self._rank(p) == 0)
+        if now_ms >= self._window_end_ms:
+            self._is_busy = self._window_operations >= BUSY_OPERATIONS
+            self._window_end_ms, self._window_operations = now_ms + BUSY_WINDOW_MS, 0
         return self._step(now_ms) + self._compact(now_ms)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
@@ -194,10 +205,12 @@ class GarbageCollector:
         index, now_ms = self._index, self._now_ms
         index.discard_all(places)
         self._unqueue(places)
+        period_ms = ID_RETENTION_MS // BUSY_PERIOD_SHARE if self._is_busy else 1
         for partition, key, _, wait_ms, later_ms in self._examine(places):
             # An owner's turn counts from now at the earliest. Otherwise all owners would begin at
             # once after a restart, or if their system clocks are skewed.
-            index.add(partition, key, now_ms + max(0, wait_ms) + later_ms, now_ms)
+            due_ms = now_ms + later_ms + (wait_ms if wait_ms > 0 else 0)
+            index.add(partition, key, due_ms + (partition * BUCKET_MS - due_ms) % period_ms, now_ms)
 
     def _unqueue(self, places: Collection[KeyRef]) -> None:
         # These queues stand still while an owner is down, and would keep removed keys for ever.
@@ -224,11 +237,15 @@ class GarbageCollector:
         """
         remover = self._remover
         found = remover.rules.examine(self._acceptor, places, self._now_ms, remover.old_before_ms)
-        for partition, key, kind, wait_ms in found:
+        for partition, key, kind, wait_ms, busy_ms in found:
             if (rank := self._rank(partition)) is None:
                 continue
             if kind is Garbage.PROMISE:  # due a while after its last change, when it was given up
                 yield partition, key, kind, -ID_RETENTION_MS, ID_RETENTION_MS
+            # The other owners cannot know whether the first is busy. The limit is for writes whose
+            # timestamps are ahead.
+            elif (rank or self._is_busy) and busy_ms <= wait_ms + ID_RETENTION_MS:
+                yield partition, key, kind, busy_ms, rank * ID_RETENTION_MS
             else:
                 yield partition, key, kind, wait_ms, rank * ID_RETENTION_MS
 

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.content import LIFETIME, has_no_margin, last_write_ms, lifetime_end_ms
+from dynamo_ray.core.exact.bulk_rules import _observed_age_ms, _promise
+from dynamo_ray.core.exact.content import (
+    LIFETIME,
+    decode_content,
+    expired,
+    has_no_margin,
+    last_write_ms,
+    lifetime_end_ms,
+)
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import KeyRef
+
+SHORT_CONTENT_BYTES = 384  # holds a value of 256 bytes and the ids of two writes
 
 
 class Garbage(IntEnum):
@@ -26,8 +36,12 @@ class Garbage(IntEnum):
         return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
 
 
-# A key's partition, the key, the kind of garbage that it is or will be, and the ms until it is due.
-Finding = tuple[int, bytes, Garbage, int]
+# A key's partition, the key, the kind of garbage that it is or will be, the ms until it is due, and
+# the ms until it is due on a busy node.
+Finding = tuple[int, bytes, Garbage, int, int]
+# A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
+# content. That is the one to accept, or in the steps before, this node's own.
+Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
 
 
 class GarbageRules:
@@ -36,22 +50,44 @@ class GarbageRules:
     ) -> list[Finding]:
         """Return the keys that are or will be garbage, and stop timing those without a lifetime.
 
-        A tombstone is due once its last write was before the wall time `old_before_ms`.
+        A tombstone is due once its last write was before the wall time `old_before_ms`. On a
+        busy node, a short expired value waits for that too.
         """
         maps, timers, found = acceptor.registers.maps, acceptor.ttl_started_at, list[Finding]()
         for partition, key in places:
             if key != META_KEY and (register := maps[partition].get(key)):
                 content = content_in(register)
                 if not content:
-                    found.append((partition, key, Garbage.PROMISE, 0))
+                    found.append((partition, key, Garbage.PROMISE, 0, 0))
                 elif not content[0]:
                     wait_ms = last_write_ms(content) + 1 - old_before_ms
-                    found.append((partition, key, Garbage.TOMBSTONE, wait_ms))
+                    found.append((partition, key, Garbage.TOMBSTONE, wait_ms, wait_ms))
                 elif ttl_ms := LIFETIME.unpack_from(content)[0]:
                     age_ms = acceptor.age_ms(partition, key, content, now_ms)
                     wait_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
-                    found.append((partition, key, Garbage.EXPIRED, wait_ms))
+                    busy_ms = wait_ms
+                    if len(content) <= SHORT_CONTENT_BYTES:
+                        busy_ms = max(wait_ms, last_write_ms(content) + 1 - old_before_ms)
+                    found.append((partition, key, Garbage.EXPIRED, wait_ms, busy_ms))
                     continue
             if timers:
                 acceptor.stop_timing(partition, key)
         return found
+
+    def expire(
+        self, acceptor: Acceptor, places: Sequence[KeyRef], conditional: bytes, now_ms: int
+    ) -> list[Item]:
+        """Propose tombstones for the values whose whole lifetime this node has timed itself.
+
+        `acceptor` promises their conditional ballots (bulk_rules.py), which end in `conditional`.
+        """
+        items: list[Item] = []
+        for place in places:
+            if not acceptor.votes_for(place[0]):
+                continue
+            register, ids = acceptor.register(*place), acceptor.meta(place[0]).acceptor_ids
+            held, ballot = decode_content(register.content), ids + conditional
+            is_expired = held.is_expired(_observed_age_ms(acceptor, place, held, now_ms) or 0)
+            if is_expired and _promise(acceptor, place, register, ballot):
+                items.append((place, ids, ballot, register.accepted, expired(held).to_bytes()))
+        return items

@@ -222,6 +222,9 @@ class ExactOwner:
         self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         if isinstance(request, Accept):
+            if self._remover.has_sent(request):
+                self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
+                return self._remover.on_accepted(node, request, reply)
             return self.proposer.on_accepted(node, request, reply, now_ms)
         if isinstance(request, RecoverRegisters):
             if self._spare.has_sent(request):

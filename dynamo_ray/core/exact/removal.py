@@ -1,8 +1,8 @@
 """Removes expired values and tombstones of exact keys, with Paxos rounds for whole batches of keys.
 
     expired value ──► prepare ──► accept a tombstone (a majority) ┄┄► Forget, if all owners have
-                         ▲        (no prepare if the proposer has       accepted it and it is old
-                         │         a promise left from the write)
+                         ▲        (no prepare under a conditional       accepted it and it is old
+                         │         or prepared ballot: bulk_rules.py)
     old tombstone ──► read ┴ the owners differ
                          └── all have accepted it under the same ballot ──► Forget
 
@@ -17,22 +17,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
+from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content, expired, has_value, last_write_ms
-from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules
-from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer, latest_content
+from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Item
+from dynamo_ray.core.exact.proposer import PaxosPhase, latest_content
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.paxos import Forget, Vote, Voted
+from dynamo_ray.core.messages.paxos import Accept, Accepted, Forget, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-
-# A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
-# content. That is the one to accept, or in the steps before, this node's own.
-Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
 
 
 class PaxosBatch:
@@ -66,9 +64,24 @@ class PaxosBatch:
         return [row for row, count in enumerate(counts) if count >= needed and own[row]]
 
 
+@dataclass(slots=True, eq=False)
+class ExpiryRound:
+    """A bulk round (bulk.py) that replaces expired values with tombstones, without a prepare."""
+
+    kind = Garbage.EXPIRED
+    nodes: Sequence[bytes]
+    items: list[Item]
+    waits_for: set[bytes]
+    replies: set[bytes] = field(default_factory=set)  # the owners that have voted
+    refused: set[KeyRef] = field(default_factory=set)  # by any of them
+
+
+Round = PaxosBatch | ExpiryRound
+
+
 class Remover:
     def __init__(
-        self, me: bytes, acceptor: Acceptor, proposer: Proposer, ring: Ring, page_bytes: int
+        self, me: bytes, acceptor: Acceptor, proposer: BulkProposer, ring: Ring, page_bytes: int
     ) -> None:
         self.rules = GarbageRules()
         self._me = me
@@ -77,6 +90,7 @@ class Remover:
         self._ring = ring
         self._page_bytes = page_bytes
         self._batches: dict[int, PaxosBatch] = {}  # by the id of the request
+        self._expiries: dict[bytes, ExpiryRound] = {}  # by `Accept.following`
         self._running: set[KeyRef] = set()
         self.in_flight: Counter[Garbage] = Counter()
         self._outcomes: dict[tuple[int, Garbage], bool] = {}
@@ -114,6 +128,7 @@ class Remover:
         self._ring = ring
         self._acceptor.registers.changed.update(dict.fromkeys(sorted(self._running)))
         self._batches.clear()
+        self._expiries.clear()
         self._running.clear()
         self.in_flight.clear()
 
@@ -129,7 +144,7 @@ class Remover:
                 self._acceptor.registers.changed[place] = None
             elif place not in self._running:
                 by_partition.setdefault(place[0], []).append(place)
-        groups: dict[tuple[tuple[bytes, ...], PaxosPhase], list[Item]] = {}
+        groups: dict[tuple[tuple[bytes, ...], PaxosPhase | None], list[Item]] = {}
         for partition, of_partition in by_partition.items():
             owners = self._ring.owners(partition)
             for step, items in self._first_steps(kind, partition, of_partition, now_ms):
@@ -139,7 +154,57 @@ class Remover:
             self._running.update([item[0] for item in items])
             self.in_flight[kind] += len(items)
             nodes = [node for node in owners if node == self._me or node not in unreachable]
-            out += self._send(kind, step, nodes, items)
+            if step is None:
+                out += self._begin_expiry(nodes, items)
+            else:
+                out += self._send(kind, step, nodes, items)
+        return out
+
+    def has_sent(self, request: Accept) -> bool:
+        return request.following in self._expiries
+
+    def on_accepted(self, node: bytes, request: Accept, reply: PeerResult) -> list[Effect]:
+        """Count an owner's reply to tombstones that were sent without a prepare."""
+        expiry, out = self._expiries[request.following], list[Effect]()
+        expiry.waits_for.remove(node)
+        if isinstance(reply, Accepted):
+            expiry.replies.add(node)
+            expiry.refused.update(
+                (request.partitions[at], request.keys[at]) for at in reply.refused
+            )
+            self._proposer.on_promised(max(reply.promised, default=NO_BALLOT))
+            if len(expiry.replies) == 1:
+                out += self._vote_too(expiry, request.following)
+        if node == self._me or not (expiry.waits_for or expiry.replies):
+            self._end(expiry, expiry.items, has_failed=self._me not in expiry.replies)
+        if not expiry.waits_for:
+            del self._expiries[request.following]
+            if len(expiry.replies) >= self._owners_to_forget:
+                out += self._forget_old(expiry, _without(expiry.items, expiry.refused))
+        return out
+
+    def _begin_expiry(self, nodes: Sequence[bytes], items: list[Item]) -> list[Effect]:
+        out: list[Effect] = []
+        others = [node for node in nodes if node != self._me]
+        assert others, "the collector waits for a majority"
+        for page in self._pages(items, has_contents=True):
+            accept = _accept_for(page, self._proposer.next_ballot(b""), is_conditional=True)
+            self._expiries[accept.following] = ExpiryRound(nodes, page, set(others))
+            out += [Send(node, accept) for node in others]
+        return out
+
+    def _vote_too(self, expiry: ExpiryRound, following: bytes) -> list[Effect]:
+        """Accept the tombstones that a first other owner has accepted, and prepare for the rest."""
+        disputed = [
+            (place, ids, NO_BALLOT, *self._acceptor.register(*place)[1:])
+            for place, ids, _, _, _ in (expiry.items if expiry.refused else ())
+            if place in expiry.refused
+        ]
+        out = self._prepare(expiry, disputed)
+        expiry.items = _without(expiry.items, expiry.refused)
+        if expiry.items:
+            expiry.waits_for.add(self._me)
+            out.append(Send(self._me, _accept_for(expiry.items, following, is_conditional=False)))
         return out
 
     def on_peer(self, node: bytes, request: NodeRequest, reply: PeerResult) -> list[Effect]:
@@ -157,8 +222,7 @@ class Remover:
         out = [] if batch.is_decided else self._decide(batch)
         if batch.step is PaxosPhase.ACCEPTING and not batch.waits_for:
             items = [batch.items[row] for row in batch.granted(self._me, self._owners_to_forget)]
-            old = [(place, ballot) for place, _, ballot, _, held in items if self.is_old(held)]
-            out += self._forget(batch, old)
+            out += self._forget_old(batch, items)
         return out
 
     @property
@@ -168,8 +232,14 @@ class Remover:
 
     def _first_steps(
         self, kind: Garbage, partition: int, places: list[KeyRef], now_ms: int
-    ) -> list[tuple[PaxosPhase, list[Item]]]:
-        acceptor, proposer = self._acceptor, self._proposer
+    ) -> list[tuple[PaxosPhase | None, list[Item]]]:
+        """Group keys by the phase in which their removal begins, or None for an ExpiryRound."""
+        acceptor, proposer, tombstones = self._acceptor, self._proposer, list[Item]()
+        if kind is Garbage.EXPIRED and proposer.is_enabled and proposer.quorum == 2:
+            tombstones = self.rules.expire(acceptor, places, proposer.next_ballot(b""), now_ms)
+            if len(tombstones) == len(places):
+                return [(None, tombstones)]
+            places = sorted(set(places).difference([item[0] for item in tombstones]))
         ids = acceptor.meta(partition).acceptor_ids
         reads, prepares, accepts = list[Item](), list[Item](), list[Item]()
         ballot = proposer.next_ballot(ids) if kind is Garbage.EXPIRED else NO_BALLOT
@@ -186,8 +256,9 @@ class Remover:
                 accepts.append((place, ids, prepared, accepted, expired(held).to_bytes()))
             else:
                 prepares.append((place, ids, ballot, accepted, content))
-        phases = PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
-        return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
+        phases = None, PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
+        groups = zip(phases, (tombstones, reads, prepares, accepts), strict=True)
+        return [one for one in groups if one[1]]
 
     def is_old(self, content: bytes) -> bool:
         """True if `content` is a tombstone whose last write is too old for a client to retry."""
@@ -197,6 +268,14 @@ class Remover:
     def _send(
         self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]
     ) -> list[Effect]:
+        out: list[Effect] = []
+        for page in self._pages(items, has_contents=step is PaxosPhase.ACCEPTING):
+            batch = PaxosBatch(kind, step, nodes, page)
+            self._batches[id(batch.request)] = batch
+            out += [Send(node, batch.request) for node in nodes]
+        return out
+
+    def _pages(self, items: list[Item], has_contents: bool) -> list[list[Item]]:
         pages: list[list[Item]] = []
         size = self._page_bytes
         for item in items:
@@ -204,13 +283,8 @@ class Remover:
                 pages.append([])
                 size = 0
             pages[-1].append(item)
-            size += len(item[0][1]) + (len(item[4]) if step is PaxosPhase.ACCEPTING else 0)
-        out: list[Effect] = []
-        for page in pages:
-            batch = PaxosBatch(kind, step, nodes, page)
-            self._batches[id(batch.request)] = batch
-            out += [Send(node, batch.request) for node in nodes]
-        return out
+            size += len(item[0][1]) + (len(item[4]) if has_contents else 0)
+        return pages
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
         """Split a batch whose values do not fit into one reply, and run Paxos prepare per half."""
@@ -260,7 +334,7 @@ class Remover:
         self._end(batch, settled, has_failed=False)
         return self._prepare(batch, disputed)
 
-    def _prepare(self, batch: PaxosBatch, items: list[Item]) -> list[Effect]:
+    def _prepare(self, batch: Round, items: list[Item]) -> list[Effect]:
         items = [
             (place, ids, self._proposer.next_ballot(ids), accepted, own)
             for place, ids, _, accepted, own in items
@@ -280,7 +354,10 @@ class Remover:
             items.append((place, ids, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 
-    def _forget(self, batch: PaxosBatch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
+    def _forget_old(self, batch: Round, items: list[Item]) -> list[Effect]:
+        return self._forget(batch, [(item[0], item[2]) for item in items if self.is_old(item[4])])
+
+    def _forget(self, batch: Round, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
         if not rows:
             return []
         assert len(batch.replies) >= self._ring.copies, "every owner has the tombstones"
@@ -288,7 +365,7 @@ class Remover:
         message = Forget(keys, partitions, [ballot for _, ballot in rows])
         return [Send(node, message) for node in batch.nodes]
 
-    def _end(self, batch: PaxosBatch, items: Iterable[Item], has_failed: bool) -> None:
+    def _end(self, batch: Round, items: Iterable[Item], has_failed: bool) -> None:
         places = [item[0] for item in items]
         if batch.kind is Garbage.DISPUTED:
             self._repaired += [(*place, not has_failed) for place in places]
@@ -300,6 +377,17 @@ class Remover:
         for partition in {partition for partition, _ in places}:
             id_ = partition, batch.kind
             self._outcomes[id_] = has_failed and self._outcomes.get(id_, True)
+
+
+def _accept_for(items: list[Item], following: bytes, is_conditional: bool) -> Accept:
+    places, _, ballots, accepted, contents = zip(*items, strict=True)
+    partitions, keys = zip(*places, strict=True)
+    bases = accepted if is_conditional else [None] * len(items)
+    return Accept(following, keys, partitions, ballots, contents, bases)
+
+
+def _without(items: list[Item], places: set[KeyRef]) -> list[Item]:
+    return [item for item in items if item[0] not in places] if places else items
 
 
 def _is_too_long(reply: PeerResult) -> bool:

@@ -13,7 +13,7 @@ from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.removal import Remover
-from dynamo_ray.core.messages.paxos import Forget, Vote
+from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.server.node.server import NodeServer
 from tests.server.test_changing import balanced, join
@@ -69,9 +69,9 @@ def sent(monkeypatch):
             is_accept = message.contents[0] is not None
             step = "accept" if is_accept else "prepare" if message.ballots[0] else "read"
             counts[step] += len(message.keys)
-        elif isinstance(message, Forget):
-            counts["forget"] += len(message.keys)
-        counts["messages"] += isinstance(message, Vote | Forget)
+        elif isinstance(message, Accept | Forget):
+            counts[type(message).__name__.lower()] += len(message.keys)
+        counts["messages"] += isinstance(message, Accept | Vote | Forget)
         send(server, node, message, epoch)
 
     monkeypatch.setattr(NodeServer, "_send", counting)
@@ -106,22 +106,26 @@ def test_number_of_stored_linearizable_keys_stays_bounded_if_they_expire(
 
 
 @pytest.mark.parametrize(
-    "ttl_s, max_prepared, steps",
+    "ttl_s, is_conditional, max_prepared, steps",
     [
-        (0.5, 4096, ["accept", "read", "forget"]),
-        (0.5, 0, ["prepare", "accept", "read", "forget"]),
-        (RETENTION_S + 1, 0, ["prepare", "accept", "forget"]),
+        (0.5, True, 0, ["accept", "read", "forget"]),
+        (RETENTION_S + 1, True, 0, ["accept", "forget"]),
+        (0.5, False, 4096, ["accept", "read", "forget"]),
+        (RETENTION_S + 1, False, 0, ["prepare", "accept", "forget"]),
     ],
 )
 def test_garbage_collection_takes_few_paxos_rounds_and_batches_them(
-    tmp_path: Path, monkeypatch, sent, ttl_s, max_prepared, steps
+    tmp_path: Path, monkeypatch, sent, ttl_s, is_conditional, max_prepared, steps
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.exact.proposer.MAX_PREPARED", max_prepared)
     monkeypatch.setattr("dynamo_ray.core.exact.bulk.MAX_PREPARED", max_prepared)
+    monkeypatch.setattr(gc, "BUSY_OPERATIONS", 2000)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             await (await cluster.connect()).exact.put_many(new_keys(1000), ttl_s=ttl_s)
+            for node in () if is_conditional else cluster.nodes.values():
+                node.node.exact._remover.rules.expire = lambda *_: []
             sent.clear()
             await emptied(cluster, 2 * RETENTION_S)
             assert sent.pop("messages") < 150

@@ -1,0 +1,124 @@
+"""Scenarios in which expired values are replaced with tombstones without a Paxos prepare."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.acceptor import Estimate
+from dynamo_ray.core.exact.ballots import make_ballot
+from dynamo_ray.core.exact.content import has_value
+from dynamo_ray.core.messages.exact import Kind
+from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
+from tests.core.exact.stage import Stage
+
+RETENTION_MS, TTL_MS = 3000, 4000
+
+
+@pytest.fixture(autouse=True)
+def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
+
+
+def leased(n=3, value=b"lease", ttl_ms=TTL_MS, is_enabled=True, ahead_ms=0) -> Stage:
+    stage = Stage(n)
+    for node in stage.nodes:
+        node.owner.proposer.is_enabled = is_enabled
+    id_ = (stage.wall_ms + ahead_ms).to_bytes(8, "big") + stage.new_id()[8:]
+    stage.do(0, Kind.PUT, value, id_=id_, ttl_ms=ttl_ms)
+    stage.go(10)
+    return stage
+
+
+def requests_within(stage: Stage, for_ms: int) -> list[type]:
+    """Let time pass, and return the types of the Paxos requests that the second owner gets."""
+    seen = []
+    stage.holds = lambda _, target, message: target is stage.nodes[1] and seen.append(type(message))
+    stage.go(for_ms)
+    return [one for one in seen if one in (Accept, Vote, Forget)]
+
+
+def registers(stage: Stage):
+    return [node.owner.acceptor.register(0, b"k") for node in stage.nodes[:3]]
+
+
+def is_gone(stage: Stage) -> bool:
+    removers = [node.owner._remover for node in stage.nodes]
+    is_running = any(one._expiries or one.in_flight.total() for one in removers)
+    return not is_running and not any(one.content for one in registers(stage))
+
+
+@pytest.mark.parametrize(
+    "n, is_enabled, first",
+    [(2, True, Accept), (3, True, Accept), (4, True, Vote), (3, False, Vote)],
+)
+def test_expiry_is_conditional_only_if_enabled_and_two_owners_are_a_majority(n, is_enabled, first):
+    stage = leased(n, is_enabled=is_enabled)
+    assert requests_within(stage, TTL_MS + 1000) == [first, Forget]
+    assert is_gone(stage)
+
+
+def test_owner_that_missed_a_later_write_does_not_replace_it_with_a_tombstone() -> None:
+    stage = leased()
+    stage.only(1, 2)
+    stage.put(1, b"lasting")
+    stage.only()
+    stage.nodes[0].owner.proposer.on_promised(registers(stage)[1].promised)
+    stage.go(TTL_MS + 1000)
+    assert all(one.content.endswith(b"lasting") for one in registers(stage))
+
+
+def test_proposer_promises_a_tombstone_but_accepts_it_only_after_another_owner() -> None:
+    stage = leased()
+    stage.holds = lambda source, target, message: isinstance(message, Accept)
+    stage.go(TTL_MS + 1000)
+    sent = next(one for one in stage.held[-1][2] if isinstance(one, Accept))
+    own = registers(stage)[0]
+    assert own.promised == sent.ballots[0] and has_value(own.content)
+    assert requests_within(stage, 1500) == [Accept, Forget], "lost requests are retried"
+    assert is_gone(stage)
+
+
+def test_tombstone_stays_while_an_owner_does_not_reply() -> None:
+    stage = leased()
+    stage.only(0, 1)
+    assert Forget not in requests_within(stage, TTL_MS + 1000)
+    assert [has_value(one.content) for one in registers(stage)] == [False, False, True]
+
+
+def test_tombstone_that_the_last_owner_refused_is_written_again_before_it_is_removed() -> None:
+    stage = leased()
+    acceptor = stage.nodes[2].owner.acceptor
+    acceptor.least_promised[0] = make_ballot(acceptor.meta(0).acceptor_ids, 1000, b"somebody")
+    on_request = stage.nodes[2].on_request
+    stage.nodes[2].on_request = lambda *request: stage.nodes[2].later(5, on_request, *request)
+    assert requests_within(stage, TTL_MS + 1500) == [Accept, Vote, Vote, Vote, Forget]
+    assert is_gone(stage)
+
+
+@pytest.mark.parametrize("is_estimated", [False, True])
+def test_no_tombstone_is_proposed_before_the_owner_has_timed_the_whole_lifetime(is_estimated):
+    node = leased().nodes[0]
+    acceptor, rules = node.owner.acceptor, node.owner._remover.rules
+    if is_estimated:
+        acceptor.ttl_started_at[0, b"k"] = Estimate(acceptor.ttl_started_at[0, b"k"][0], -(10**9))
+    conditional = node.owner.proposer.next_ballot(b"")
+    assert not rules.expire(acceptor, [(0, b"k")], conditional, node.now_ms + TTL_MS)
+
+
+@pytest.mark.parametrize(
+    "is_busy, size, ahead_ms, early, late",
+    [
+        (True, 256, 0, [], [Accept, Forget]),
+        (True, 400, 0, [Accept], [Vote, Forget]),
+        (True, 256, 3_600_000, [Accept], []),
+        (False, 256, 0, [Accept], [Vote, Forget]),
+    ],
+)
+def test_busy_node_keeps_a_short_expired_value_until_its_tombstone_can_be_removed(
+    is_busy, size, ahead_ms, early, late
+) -> None:
+    stage = leased(value=bytes(size), ttl_ms=500, ahead_ms=ahead_ms)
+    stage.nodes[0].owner._gc.on_operations(gc.BUSY_OPERATIONS - 2 + is_busy)
+    assert requests_within(stage, RETENTION_MS - 100) == early
+    assert requests_within(stage, 1000) == late
