@@ -374,7 +374,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
             return None
         options = self._get_options, self._put_options
-        return DirectCalls(requests, *options, self._resolver, self._opened, background, user)
+        ids = self._shared.exact_writes.generator
+        return DirectCalls(requests, ids, *options, self._resolver, self._opened, background, user)
 
     async def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the client.

@@ -36,6 +36,8 @@ UPDATE_PAUSE_S = 0.1
 class BaseClient:
     """The low-level reads and writes of bytes on which AsyncClient and the add-ons are built."""
 
+    _exact_options = BatchOptions(0.0)  # those of the last operation on exact keys
+
     def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
         super().__init__()
         self._shared = SharedSession(session)
@@ -85,7 +87,9 @@ class BaseClient:
     ) -> tuple[SharedSession, _InFlight, BatchOptions]:
         options = self._options(self._get_options, timeout_s=timeout_s)
         current_s = self._shared.traffic.current_s(options.timeout_s)
-        return self._shared, self._in_flight, BatchOptions(current_s)
+        if self._exact_options.timeout_s != current_s:  # the same object finds its batch quickest
+            self._exact_options = BatchOptions(current_s)
+        return self._shared, self._in_flight, self._exact_options
 
     async def _ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""

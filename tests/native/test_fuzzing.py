@@ -218,7 +218,8 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
     put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
     get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
     exact = (b"key",), ExactDone([0], [7], [b"value"], [1500])
-    for row, reply in (put, get, exact) * 333:
+    write = (b"key", b"value", 1, None, 0, bytes(16), 0), exact[1]
+    for row, reply in (put, get, exact, write) * 250:
         sender.detach()
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):

@@ -13,11 +13,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
-from dynamo_ray.client.exact.operations import found_of
+from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, found_of, new_result
 from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.single_requests import SingleRequests
+from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.client.ids import IdGenerator
+from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
@@ -41,6 +44,7 @@ class DirectCalls:
     """
 
     requests: SingleRequests
+    exact_ids: IdGenerator
     get_options: BatchOptions
     put_options: BatchOptions
     resolver: Resolver | None
@@ -72,6 +76,24 @@ class DirectCalls:
             options = _overridden(options, "r", defaults, arguments)
         result = self._send((key_bytes(key),), BatchOptions(options.timeout_s), is_exact=True)
         return None if result is None else found_of(result)
+
+    def write_exact(
+        self, write: ExactWrite, timeout_s: float | None, defaults: Arguments
+    ) -> ExactResult | None:
+        options = self.get_options
+        if timeout_s is not None or defaults:
+            if not defaults.keys() <= DEFAULTS:
+                return None
+            options = _overridden(options, "r", defaults, {"timeout_s": timeout_s})
+        ids, caller = self.exact_ids, object()
+        try:
+            row = (*write, ids.begin_in_thread(runtime.wall_ms(), caller), ids.settled_ms)
+            result = self._send(row, options, is_exact=True)
+        except ForgottenError:  # not applied, so the slow path may send it with a new id
+            return None
+        finally:
+            ids.end_in_thread(caller)
+        return None if result is None else new_result(result)
 
     def put(
         self, key: Key, value: Any, context: bytes | None, arguments: Arguments, defaults: Arguments

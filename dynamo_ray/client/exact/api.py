@@ -30,16 +30,19 @@ from dynamo_ray.client.blocking.methods import BlockingClient, documented_like, 
 from dynamo_ray.client.coding import BYTES
 from dynamo_ray.client.exact.arguments import (
     ANY,
+    add_of,
     amount_bytes,
-    condition_of,
     conditions_of,
+    delete_of,
+    put_of,
+    renew_of,
     renewal_ms_of,
     version_of,
     wait_limit_of,
 )
 from dynamo_ray.client.exact.locks import CONNECT_S, AsyncLock, Lock
 from dynamo_ray.client.exact.operations import ExactResult, found_of
-from dynamo_ray.client.exact.writer import ExactWriter
+from dynamo_ray.client.exact.writer import ExactWriter, refusal_of
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, ExactPutManyOptions, ExactPutOptions, TimeoutOption
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, Range, ScanCursor
@@ -122,16 +125,14 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         Also raises the same errors as `get`. After an OperationTimeoutError whose `maybe_applied`
         is True, the write may have been applied or may still take effect.
         """
-        condition, ttl_ms = condition_of(if_absent, if_version), ttl_ms_of(ttl_s)
-        write = ExactWrite(key_bytes(key), self._coding.encode(value), Kind.PUT, condition, ttl_ms)
+        write = put_of(key, self._coding.encode(value), if_absent, if_version, ttl_s)
         return written_of(await self._write(write, timeout_s))
 
     async def delete(
         self, key: Key, *, if_version: int = ANY, timeout_s: float | None = None
     ) -> ExactWritten:
         """Delete the key. `if_version` and errors are the same as for `put`."""
-        write = ExactWrite(key_bytes(key), None, Kind.DELETE, condition_of(False, if_version), 0)
-        await self._write(write, timeout_s)
+        await self._write(delete_of(key, if_version), timeout_s)
         return ExactWritten(0)
 
     async def add(
@@ -150,8 +151,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         Raises NotANumberError if the value is not an integer or the sum does not fit in 64 bits.
         Also raises the same errors as `put`.
         """
-        write = ExactWrite(key_bytes(key), amount_bytes(amount), Kind.ADD, None, ttl_ms_of(ttl_s))
-        return sum_of(await self._write(write, timeout_s))
+        return sum_of(await self._write(add_of(key, amount, ttl_s), timeout_s))
 
     async def renew(
         self, key: Key, ttl_s: float, *, if_version: int = ANY, timeout_s: float | None = None
@@ -164,9 +164,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         Raises ConditionFailedError if the key is missing, has expired, or has another version than
         `if_version`. Also raises the same errors as `put`.
         """
-        condition = condition_of(False, if_version)
-        write = ExactWrite(key_bytes(key), None, Kind.RENEW, condition, renewal_ms_of(ttl_s))
-        return written_of(await self._write(write, timeout_s))
+        return written_of(await self._write(renew_of(key, ttl_s, if_version), timeout_s))
 
     async def update(
         self,
@@ -443,6 +441,31 @@ class ExactKeys(ExactAddOns, Generic[V]):
     ) -> Any:
         return self._client._run(lambda client: operation(client.exact), timeout_s)
 
+    def _write_here(
+        self,
+        build: Callable[..., ExactWrite],
+        /,
+        *args: Any,
+        timeout_s: float | None = None,
+        **options: Any,
+    ) -> ExactResult | None:
+        """Send the write `build(*args, **options)` from the calling thread, and return its result.
+
+        Returns None if the write was not applied, and must go through the background event loop.
+        """
+        direct = self._client._direct()
+        if direct is None:
+            return None
+        try:
+            write = build(*args, **options)
+        except TypeError:  # the slow path raises it with the name of the public method
+            return None
+        result = direct.write_exact(write, timeout_s, self._client._options)
+        if result and result.outcome and (refusal := refusal_of(result, write, write.key)):
+            self._coding.decode_error(refusal)
+            raise refusal
+        return result
+
     @documented_like(AsyncExactKeys.get)
     def get(self, key: Key, **options: Unpack[TimeoutOption]) -> ExactFound[V]:
         direct = self._client._direct()
@@ -462,19 +485,28 @@ class ExactKeys(ExactAddOns, Generic[V]):
 
     @documented_like(AsyncExactKeys.put)
     def put(self, key: Key, value: V | Buffer, **options: Unpack[ExactPutOptions]) -> ExactWritten:
-        written: ExactWritten = self._call("put", key, self._coding.encode(value), **options)
+        encoded = self._coding.encode(value)
+        if result := self._write_here(put_of, key, encoded, **options):
+            return written_of(result)
+        written: ExactWritten = self._call("put", key, encoded, **options)
         return written
 
     @wraps_async(AsyncExactKeys.delete)
     def delete(self, key: Key, **options: Any) -> Any:
+        if self._write_here(delete_of, key, **options):
+            return ExactWritten(0)
         return self._call("delete", key, **options)
 
     @wraps_async(AsyncExactKeys.add)
     def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
+        if result := self._write_here(add_of, key, amount, **options):
+            return sum_of(result)
         return self._call("add", key, amount, **options)
 
     @wraps_async(AsyncExactKeys.renew)
     def renew(self, key: Key, ttl_s: float, **options: Any) -> Any:
+        if result := self._write_here(renew_of, key, ttl_s, **options):
+            return written_of(result)
         return self._call("renew", key, ttl_s, **options)
 
     @documented_like(AsyncExactKeys.update)
@@ -550,7 +582,7 @@ class ExactKeys(ExactAddOns, Generic[V]):
 
 
 def written_of(result: ExactResult) -> ExactWritten:
-    return ExactWritten(result.version)
+    return tuple.__new__(ExactWritten, (result.version,))  # skips the constructor's Python code
 
 
 def sum_of(result: ExactResult) -> int:

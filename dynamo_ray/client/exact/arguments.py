@@ -4,9 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
-from dynamo_ray.client.arguments import Key, bool_of, check_per_key, int_of, seconds_of, ttl_ms_of
+from dynamo_ray.client.arguments import (
+    Key,
+    bool_of,
+    check_per_key,
+    int_of,
+    key_bytes,
+    seconds_of,
+    ttl_ms_of,
+)
+from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.errors import BadRequestError, shown
 
 INT64_LIMIT = 2**63
@@ -19,6 +30,35 @@ class _Any:
 
 
 ANY: Any = _Any()
+_new_write = partial(tuple.__new__, ExactWrite)  # skips the constructor's Python code
+
+
+def put_of(
+    key: Key,
+    value: bytes,
+    if_absent: bool = False,
+    if_version: int = ANY,
+    ttl_s: float | None = None,
+) -> ExactWrite:
+    """Validate the arguments of `exact.put`, and return the write."""
+    condition, ttl_ms = condition_of(if_absent, if_version), ttl_ms_of(ttl_s)
+    return _new_write((key_bytes(key), value, Kind.PUT, condition, ttl_ms))
+
+
+def delete_of(key: Key, if_version: int = ANY) -> ExactWrite:
+    """Validate the arguments of `exact.delete`, and return the write."""
+    return _new_write((key_bytes(key), None, Kind.DELETE, condition_of(False, if_version), 0))
+
+
+def add_of(key: Key, amount: int, ttl_s: float | None = None) -> ExactWrite:
+    """Validate the arguments of `exact.add`, and return the write."""
+    return _new_write((key_bytes(key), amount_bytes(amount), Kind.ADD, None, ttl_ms_of(ttl_s)))
+
+
+def renew_of(key: Key, ttl_s: float, if_version: int = ANY) -> ExactWrite:
+    """Validate the arguments of `exact.renew`, and return the write."""
+    condition = condition_of(False, if_version)
+    return _new_write((key_bytes(key), None, Kind.RENEW, condition, renewal_ms_of(ttl_s)))
 
 
 def condition_of(if_absent: Any, if_version: Any) -> int | None:
@@ -26,7 +66,7 @@ def condition_of(if_absent: Any, if_version: Any) -> int | None:
 
     Returns 0 if the key must not exist, and None if the write is unconditional.
     """
-    is_absent = bool_of("if_absent", if_absent)
+    is_absent = if_absent is not False and bool_of("if_absent", if_absent)
     if if_version is ANY:
         return 0 if is_absent else None
     version = version_of("if_version", if_version)

@@ -36,7 +36,7 @@ class ExactResult(NamedTuple):
     left_ms: int
 
 
-_new_result = partial(tuple.__new__, ExactResult)  # skips the constructor's Python code
+new_result = partial(tuple.__new__, ExactResult)  # skips the constructor's Python code
 
 
 class ForgottenError(OperationTimeoutError):
@@ -89,12 +89,14 @@ class ExactWrites(OperationKind):
     def __init__(self, traffic: FlowControl) -> None:
         super().__init__(traffic)
         self.client = ExactClient(runtime.random_bytes(CLIENT_BYTES))
+        self.generator = self.client.generator
 
     def ids(self, count: int) -> OpenIds:
         return OpenIds(self.client, count)
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
-        return self.client.request(columns, options.request.again)
+        # A write from the fast path has a seventh field, `settled_ms`, which is computed anew.
+        return self.client.request(columns[:6], options.request.again)
 
     @property
     def max_keys(self) -> int:
@@ -128,4 +130,4 @@ def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound[Any]:
 
 def _results_of(reply: ExactDone) -> list[Any]:
     columns = reply.outcomes, reply.versions, reply.values, reply.left_ms
-    return list(map(_new_result, zip(*columns, strict=True)))
+    return list(map(new_result, zip(*columns, strict=True)))

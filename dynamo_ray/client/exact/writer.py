@@ -8,7 +8,7 @@ from typing import Any
 
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.coding import BYTES, Coding
-from dynamo_ray.client.exact.operations import ExactResult, ForgottenError
+from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, new_result
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
@@ -50,23 +50,31 @@ class ExactWriter:
         client: Any = in_flight if write.ttl_ms != KEEP_TTL else None
         if write.kind in LATER_KINDS:
             client = in_flight, LATER_KINDS[write.kind]
-        began, tries = runtime.monotonic(), 0
+        began, tries = runtime.monotonic() if is_repeated else 0.0, 0
+        writes, generator = shared.exact_writes, shared.exact_writes.generator
         result: ExactResult | None = None
         with in_flight:
             while result is None:
                 tries += 1
-                with shared.exact_writes.ids(1) as ids:
-                    row = (*write, *ids)
-                    try:
-                        result = await shared.exact_writes.add(row, options, client)
-                    except ForgottenError:
-                        if tries >= FORGOTTEN_TRIES:
-                            raise
-                    except OperationTimeoutError as error:
-                        if not is_repeated or not error.maybe_applied:
-                            raise
-                        result = await self._repeat(row, options, client, error, began)
-        if result.outcome and (refusal := _error_of(result, write, write.key)):
+                ids = generator.begin(runtime.wall_ms(), 1)
+                row, sender = (*write, *ids), shared.single_requests.sender
+                try:
+                    # Concurrent writes are batched, so that they share Paxos rounds.
+                    is_alone = sender is not None and in_flight.count == 1
+                    sent = is_alone and sender.submit((*row, generator.settled_ms), options, True)
+                    result = (
+                        new_result(await sent) if sent else await writes.add(row, options, client)
+                    )
+                except ForgottenError:
+                    if tries >= FORGOTTEN_TRIES:
+                        raise
+                except OperationTimeoutError as error:
+                    if not is_repeated or not error.maybe_applied:
+                        raise
+                    result = await self._repeat(row, options, client, error, began)
+                finally:
+                    generator.end(ids)
+        if result.outcome and (refusal := refusal_of(result, write, write.key)):
             self._coding.decode_error(refusal)
             raise refusal
         return result
@@ -116,14 +124,14 @@ class ExactWriter:
                 results.update(zip(left, outcomes, strict=True))
                 left = [key for key in left if isinstance(results[key], ForgottenError)]
         return [
-            _error_of(one, writes[key], key) or one
+            refusal_of(one, writes[key], key) or one
             if isinstance(one, ExactResult) and one.outcome
             else one
             for key, one in results.items()
         ]
 
 
-def _error_of(result: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
+def refusal_of(result: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
     if result.outcome == Outcome.REFUSED:
         return ConditionFailedError(result.version, result.value, write.condition, key)
     if result.outcome == Outcome.NO_NUMBER:

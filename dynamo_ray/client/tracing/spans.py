@@ -96,6 +96,7 @@ class _SpannedOperations:
         self._spans = spans
         self._kind = kind
         self.ids = getattr(kind, "ids", None)
+        self.generator = getattr(kind, "generator", None)
 
     async def one(self, row: Sequence[Any], options: BatchOptions, client: Hashable = None) -> Any:
         work = self._kind.one
@@ -137,7 +138,7 @@ class _SpannedSingleRequests:
 def name_of(row: Sequence[Any]) -> str:
     if len(row) == 1:
         return "get"
-    if len(row) == 6:
+    if len(row) >= 6:
         return Kind(row[2]).name.lower()
     return "delete" if row[1] is None else "put"
 

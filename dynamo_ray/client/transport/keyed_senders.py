@@ -41,6 +41,8 @@ class KeyedSenders:
         if not (sender and sender.is_open and sender.is_used and sender.is_pipelined):
             if (sender := self._open_sender(channel)) is None:
                 return None
+        if is_exact and len(row) > 1 and (sender.waiting or self._traffic.is_busy):
+            return None  # concurrent exact writes should share their Paxos rounds
         if sender.waiting == self._capacity:
             self._batched_until[channel] = runtime.monotonic() + FULL_S
         elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:

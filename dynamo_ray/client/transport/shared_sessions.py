@@ -31,10 +31,12 @@ class SharedSession:
         self.puts = PutOperations(self.traffic)
         self.gets = GetOperations(self.traffic)
         self.exact_gets = ExactGets(self.traffic)
-        self.single_requests = SingleRequests(self.traffic, self.puts, self.gets, self.exact_gets)
+        self.exact_writes = ExactWrites(self.traffic)
+        self.single_requests = SingleRequests(
+            self.traffic, self.puts, self.gets, self.exact_gets, self.exact_writes
+        )
         self.turns = UpdateQueue(self.loop)
         self.add_on_state: dict[type, Any] = {}  # each object under its class
-        self.exact_writes = ExactWrites(self.traffic)
         self.exact_locks = UpdateQueue(self.loop)
         self.waits = SessionWaits(session, self.exact_gets)
         self._users = 1

@@ -20,7 +20,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.operations import OperationKind
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.exact import ClientExact, Operate
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
@@ -45,12 +45,18 @@ class SingleRequests:
         puts: OperationKind,
         gets: OperationKind,
         exact_gets: OperationKind,
+        exact_writes: OperationKind,
     ) -> None:
         self.sender: Any = None
         self.wants_socket = False  # a blocking caller is likely to use a lent connection
         self._used_at = -math.inf
         self._traffic = traffic
-        self._kinds = {ClientGet.KIND: gets, ClientPut.KIND: puts, ClientExact.KIND: exact_gets}
+        self._kinds = {
+            ClientGet.KIND: gets,
+            ClientPut.KIND: puts,
+            ClientExact.KIND: exact_gets,
+            Operate.KIND: exact_writes,
+        }
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
         self._keyed = KeyedSenders(traffic, self._open_sender)
         self._polled: dict[Connection, Channel] = {}  # those whose sender is in use

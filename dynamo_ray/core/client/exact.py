@@ -89,6 +89,12 @@ class ExactClient:
         self._keeps_own_time, self._reports_ended = keeps_own_time, reports_ended
         self._wall_ms = 0
 
+    @property
+    def generator(self) -> IdGenerator:
+        """The only source of this client's ids, for a caller that encodes its requests itself."""
+        assert not self._keeps_own_time
+        return self._usual
+
     def on_time(self, wall_ms: int) -> None:
         """With `keeps_own_time`, switch to a new client id if the local clock has jumped back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:

@@ -10,39 +10,59 @@ to correct the timestamps of its next ids.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
+from struct import Struct
 
 ID_BYTES = 16
 CLIENT_BYTES = 5
 COUNTER_RANGE = 1 << 24
 SET_BACK_MS = 1000
+_ID = Struct(">QQ")  # the timestamp; the client id and the counter
 
 
 class IdGenerator:
-    """Generates one client's operation ids, and tracks which operations are unfinished."""
+    """Generates one client's operation ids, and tracks which operations are unfinished.
+
+    Any thread may call the `*_in_thread` methods and read `settled_ms`. There is no lock, because a
+    signal handler may use the client. Ids are unique all the same. At worst, a race makes a new id
+    look finished, and owners then refuse it like one that is too old.
+    """
 
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
         self.client = client
-        self._number = 0
+        self._client_bits = int.from_bytes(client, "big") * COUNTER_RANGE
+        self._numbers = iter(range(1 << 62))  # `next` is atomic, unlike `+=`
         self._ahead_ms = 0
         self._latest_ms = 0
         self._open: dict[int, int] = {}  # start time -> number of unfinished operations
+        self._open_in_threads: dict[object, int] = {}  # caller -> start time
 
     def begin(self, wall_ms: int, count: int) -> list[bytes]:
         """Return `count` new operation ids. Call `self.end(ids)` when the operations finish."""
         self._latest_ms = latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
         if count:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
-        first, self._number = self._number, self._number + count
-        head = latest_ms.to_bytes(8, "big") + self.client
-        return [head + (n % COUNTER_RANGE).to_bytes(3, "big") for n in range(first, first + count)]
+        bits, numbers = self._client_bits, self._numbers
+        if count == 1:  # quicker than the loop
+            return [_ID.pack(latest_ms, bits + next(numbers) % COUNTER_RANGE)]
+        return [_ID.pack(latest_ms, bits + n % COUNTER_RANGE) for n in islice(numbers, count)]
+
+    def begin_in_thread(self, wall_ms: int, caller: object) -> bytes:
+        """Return a new operation id, which is unfinished until `end_in_thread(caller)`."""
+        latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
+        self._open_in_threads[caller] = self._latest_ms = latest_ms
+        return _ID.pack(latest_ms, self._client_bits + next(self._numbers) % COUNTER_RANGE)
+
+    def end_in_thread(self, caller: object) -> None:
+        self._open_in_threads.pop(caller, None)
 
     def has_made(self, id_: bytes) -> bool:
         return id_.startswith(self.client, 8)
 
     def end(self, ids: Iterable[bytes]) -> None:
         for id_ in ids:
-            began_ms = int.from_bytes(id_[:8], "big")
+            began_ms = _ID.unpack(id_)[0]
             self._open[began_ms] -= 1
             if not self._open[began_ms]:
                 del self._open[began_ms]
@@ -50,7 +70,9 @@ class IdGenerator:
     @property
     def settled_ms(self) -> int:
         """The timestamp in ms of the oldest unfinished operation, or else the latest timestamp."""
-        return min(self._open, default=self._latest_ms)
+        latest_ms = self._latest_ms
+        starts_ms = [*self._open, *self._open_in_threads.values()]  # each is copied atomically
+        return min(starts_ms) if starts_ms else latest_ms
 
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:
         """Adjust the timestamps of future operation ids to the cluster's time, `cluster_ms`.

@@ -1,4 +1,4 @@
-/* A client's fast path: sends one put or get to a coordinator, and receives the reply.
+/* A client's fast path: sends one operation to a coordinator, and receives the reply.
  *
  * A program that awaits each operation has only one in flight, so it needs no queue or accounting.
  * `submit` sends the request and returns a future, which `take` resolves when the reply arrives. If
@@ -15,6 +15,9 @@
 #include "functions.h"
 
 enum { BASIC_OPTIONS = 2 }; /* the fast path supports only the first two RequestOptions */
+
+/* The row of an exact write: the fields of ExactWrite, its id, and ClientExact.settled_ms. */
+enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
     assert(sender->waiting < MAX_PIPELINED);
@@ -60,12 +63,30 @@ static void put_exact_get(Buffer *out) {
     append_bytes(out, (Slice){fields, sizeof fields});
 }
 
+static void put_single_uint(Buffer *out, PyObject *item) {
+    put_array(out, 1);
+    if (item == Py_None) put_bytes(out, NULL, 0);
+    else put_uint(out, PyLong_AsUnsignedLongLongMask(item));
+}
+
+/* Write the fields of a ClientExact that follow the key of a single write. */
+static void put_exact_write(Buffer *out, PyObject *row) {
+    put_single_uint(out, PyTuple_GET_ITEM(row, ROW_KIND));
+    put_single(out, PyTuple_GET_ITEM(row, ROW_VALUE));
+    put_single_uint(out, PyTuple_GET_ITEM(row, ROW_CONDITION));
+    put_single_uint(out, PyTuple_GET_ITEM(row, ROW_TTL));
+    put_single(out, PyTuple_GET_ITEM(row, ROW_ID));
+    put_uint(out, PyLong_AsUnsignedLongLongMask(PyTuple_GET_ITEM(row, ROW_SETTLED)));
+    put_bool(out, false); /* `read_operation` leaves retries to the slow path */
+}
+
 bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_t clock_ms) {
     Buffer *out = &sender->out;
-    bool is_put = operation->kind == CLIENT_PUT, is_exact = operation->kind == CLIENT_EXACT;
+    uint64_t kind = operation->kind == OPERATE ? CLIENT_EXACT : operation->kind;
+    bool is_put = kind == CLIENT_PUT, is_exact = kind == CLIENT_EXACT;
     operation->call = call;
     clear_buffer(out);
-    size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, operation->kind);
+    size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, kind);
     put_uint(out, clock_ms + operation->timeout_ms);
     for (Py_ssize_t i = 0; i < (is_put ? 4 : 1); i++)
         put_single(out, PyTuple_GET_ITEM(operation->row, i));
@@ -73,7 +94,9 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
         put_array(out, 1);
         put_uint(out, operation->ttl_ms);
     }
-    if (is_exact) {
+    if (operation->kind == OPERATE) {
+        put_exact_write(out, operation->row);
+    } else if (is_exact) {
         put_exact_get(out);
     } else {
         put_uint(out, operation->quorum);
@@ -100,9 +123,37 @@ static bool is_row(PyObject *row) {
     return count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4));
 }
 
+static bool is_uint(PyObject *item) {
+    int overflow; /* gives -1 */
+    return PyLong_Check(item) && PyLong_AsLongLongAndOverflow(item, &overflow) >= 0;
+}
+
+static bool is_short_bytes(PyObject *item) {
+    return PyBytes_CheckExact(item) && PyBytes_GET_SIZE(item) <= LONG_BYTES;
+}
+
+/* Return whether `row` is an exact write that needs no flow control. */
+static bool is_exact_write_row(PyObject *row) {
+    if (!PyTuple_CheckExact(row) || PyTuple_GET_SIZE(row) != EXACT_ROW_SIZE) return false;
+    PyObject **items = PySequence_Fast_ITEMS(row);
+    return is_short_bytes(items[ROW_KEY]) &&
+           (items[ROW_VALUE] == Py_None || is_short_bytes(items[ROW_VALUE])) &&
+           (items[ROW_CONDITION] == Py_None || is_uint(items[ROW_CONDITION])) &&
+           is_uint(items[ROW_KIND]) && is_uint(items[ROW_TTL]) && is_uint(items[ROW_SETTLED]) &&
+           is_short_bytes(items[ROW_ID]) && PyBytes_GET_SIZE(items[ROW_ID]) == PUT_ID_SIZE;
+}
+
+/* Return `Operation.kind` for a row, or 0 if the row needs the slow path. */
+static uint64_t kind_of(PyObject *row, bool is_exact) {
+    if (!is_row(row)) return is_exact && is_exact_write_row(row) ? OPERATE : 0;
+    if (PyTuple_GET_SIZE(row) > 1) return is_exact ? 0 : CLIENT_PUT;
+    return is_exact ? CLIENT_EXACT : CLIENT_GET;
+}
+
 int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
                    Operation *operation) {
-    if (!is_row(row) || (is_exact && PyTuple_GET_SIZE(row) > 1)) return 0;
+    uint64_t kind = kind_of(row, is_exact);
+    if (kind == 0) return 0;
     PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 2
                             ? PyTuple_GET_ITEM(options, 1)
                             : Py_None;
@@ -117,14 +168,13 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
     bool is_default = !PyFloat_CheckExact(PyTuple_GET_ITEM(options, 0)) &&
                       PyFloat_Check(PyTuple_GET_ITEM(options, 0)); /* a DefaultTimeout */
     if (is_default || timeout_s == sender->default_s) timeout_s = sender->extended_s;
-    uint64_t kind = is_exact ? CLIENT_EXACT : PyTuple_GET_SIZE(row) > 1 ? CLIENT_PUT : CLIENT_GET;
     *operation = (Operation){.row = row,
                              .options = options,
                              .kind = kind,
                              .timeout_ms = (uint64_t)(timeout_s * 1000),
                              .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
     operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
-    if (PyTuple_GET_SIZE(row) > 1 && !PyErr_Occurred())
+    if (kind == CLIENT_PUT && !PyErr_Occurred())
         operation->ttl_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(row, 4));
     return PyErr_Occurred() ? -1 : 1;
 }
@@ -172,20 +222,24 @@ static uint64_t read_single_uint(Reader *reader) {
     return read_uint(reader);
 }
 
-static PyObject *decode_exact_get(Reader *reader) {
+static PyObject *decode_exact(Reader *reader, const SentRequest *request) {
     unsigned long long outcome = read_single_uint(reader), version = read_single_uint(reader);
     Slice value = read_single(reader);
     unsigned long long left_ms = read_single_uint(reader);
-    read_uint(reader); /* the clock, which only writes need */
+    uint64_t clock_ms = read_uint(reader);
+    /* If the cluster's time is ahead of a write's id, Python must adjust the next ids. */
+    if (request->kind == OPERATE &&
+        clock_ms > read_u64(slice_of(PyTuple_GET_ITEM(request->row, ROW_ID)).ptr))
+        return NULL;
     if (read_array(reader) != 0 || reader->failed || reader->ptr != reader->end) return NULL;
     return Py_BuildValue("KKNK", outcome, version, bytes_or_none(value), left_ms);
 }
 
-static PyObject *decode_result(Reader reader, size_t fields, uint64_t request_kind) {
+static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *request) {
     uint64_t kind = read_uint(&reader);
-    if (request_kind == CLIENT_EXACT)
-        return fields == 8 && kind == EXACT_DONE ? decode_exact_get(&reader) : NULL;
-    bool is_put = request_kind == CLIENT_PUT;
+    if (request->kind == CLIENT_EXACT || request->kind == OPERATE)
+        return fields == 8 && kind == EXACT_DONE ? decode_exact(&reader, request) : NULL;
+    bool is_put = request->kind == CLIENT_PUT;
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
     bool is_degraded = is_put ? false : read_bool(&reader);
@@ -201,7 +255,7 @@ PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
     size_t fields = read_array(&reader);
     *at = index_of(sender, read_uint(&reader));
     if (*at == sender->waiting || reader.failed) return NULL;
-    PyObject *result = decode_result(reader, fields, sender->requests[*at].kind);
+    PyObject *result = decode_result(reader, fields, &sender->requests[*at]);
     if (result == NULL) sender->needs_fallback = true;
     return result;
 }

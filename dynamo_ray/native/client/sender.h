@@ -11,7 +11,8 @@
 /* The arguments of an operation, which Python passes as a row and a BatchOptions tuple. */
 typedef struct {
     PyObject *row, *options;
-    uint64_t kind, ttl_ms, timeout_ms;
+    uint64_t kind; /* of the message, but OPERATE for a write of an exact key */
+    uint64_t ttl_ms, timeout_ms;
     uint64_t call; /* set by `encode_request` */
     uint32_t quorum;
     bool is_strict;
@@ -54,8 +55,7 @@ typedef struct {
     double contended_at; /* when a second thread last arrived meanwhile */
 } Sender;
 
-/* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. Of the operations
- * on exact keys, it supports only gets. */
+/* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. */
 int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
                    Operation *operation);
 

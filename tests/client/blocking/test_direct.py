@@ -12,6 +12,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -28,6 +29,7 @@ from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import (
     BadRequestError,
     ClosedError,
+    ConditionFailedError,
     KeyTooLargeError,
     OperationTimeoutError,
     UnavailableError,
@@ -171,6 +173,68 @@ def test_refused_linearizable_get_is_still_linearizable_when_retried(setup):
     setup.coordinator.answer = lambda message: replies.pop(0)
     assert not setup.client.exact.get("key").found
     assert [type(one) for one in setup.coordinator.asked] == [ClientExact, ClientExact]
+
+
+WRITTEN = ExactDone([0], [7], [b"12"], [0])
+
+
+def time_of(message):
+    return int.from_bytes(message.ids[0][:8], "big")
+
+
+def test_exact_writes_bypass_the_event_loop_and_send_the_same_requests(setup):
+    one, exact = setup.coordinator, setup.client.exact
+    with blocked_loop(setup):
+        one.answer = lambda message: ExactDone([1], [7], [b"held"], [0])
+        with pytest.raises(ConditionFailedError):
+            exact.put("key", b"value", if_absent=True)
+        one.answer = lambda message: time.sleep(0.002) or WRITTEN
+        assert exact.put("key", b"value", if_version=300, ttl_s=70).version == 7
+        assert exact.delete("key", timeout_s=5).version == 0
+        assert exact.add("key", -3) == 12
+        assert exact.renew("key", 2).version == 7
+    exact.put_many({"key": b"value"}, if_versions={"key": 300}, ttl_s=70)
+    exact.delete_many(["key"])
+    exact.add_many({"key": -3})
+    exact.renew_many(["key"], 2)
+    assert len({message.ids[0] for message in one.asked}) == 9
+    assert all(message.settled_ms == time_of(message) for message in one.asked)
+    sent = [replace(message, ids=[], settled_ms=0) for message in one.asked]
+    assert sent[1:5] == sent[5:]
+
+
+def test_exact_write_of_a_calling_thread_counts_as_unfinished_until_it_returns(setup):
+    one = setup.coordinator
+    one.answer = lambda message: WRITTEN if message.keys == [b"second"] else None
+    thread = threading.Thread(target=setup.client.exact.add, args=["first"])
+    thread.start()
+    wait(lambda: one.asked)
+    call = one.call
+    time.sleep(0.002)
+    setup.client.exact.add("second")
+    one.call = call
+    setup.reply(WRITTEN)
+    thread.join()
+    assert one.asked[1].settled_ms == time_of(one.asked[0]) < time_of(one.asked[1])
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_exact_write_of_a_calling_thread_adopts_the_time_of_the_cluster(setup, is_refused):
+    later_ms = int(time.time() * 1000) + 3_600_000
+    failures = [Failure(0, int(Code.EXPIRED), 0, 0)] * is_refused
+    replies = [replace(WRITTEN, clock=later_ms, failures=failures), WRITTEN, WRITTEN]
+    setup.coordinator.answer = lambda message: replies.pop(0)
+    assert [setup.client.exact.add("key") for _ in range(2)] == [12, 12]
+    assert time_of(setup.coordinator.asked[1]) > later_ms
+
+
+def test_exact_write_with_an_unknown_outcome_is_not_sent_with_a_new_id(setup):
+    unknown = replace(WRITTEN, failures=[Failure(0, int(Code.UNKNOWN), 2, 1)])
+    setup.coordinator.answer = lambda message: unknown
+    with pytest.raises(OperationTimeoutError) as raised:
+        setup.client.exact.add("key")
+    assert raised.value.maybe_applied
+    assert len({message.ids[0] for message in setup.coordinator.asked}) == 1
 
 
 def test_invalid_arguments_raise_the_usual_errors(setup):

@@ -15,10 +15,9 @@ from dynamo_ray import (
     OperationTimeoutError,
     UnavailableError,
 )
-from dynamo_ray.core.messages import encoding
-from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
+from tests.client.exact.test_renewals import old_coordinators as old_coordinators
 from tests.support.loopback import Loopback, run
 
 
@@ -206,9 +205,8 @@ async def test_lock_that_expires_after_its_with_block_raises_no_error(exact):
     await hold(Faulty(exact, delete=[delay]).lock())
 
 
+@pytest.mark.usefixtures("old_coordinators")
 @served
 async def test_lock_is_renewed_with_puts_if_the_cluster_is_too_old_for_renew(exact):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
-        await hold((old := Faulty(exact)).lock(), 4.5)
+    await hold((old := Faulty(exact)).lock(), 4.5)
     assert old.counts == {"put": 5, "renew": 1, "delete": 1}

@@ -17,6 +17,7 @@ from dynamo_ray.core.messages.exact import ClientExact, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.server.coordinator import server as coordinator_server
 from dynamo_ray.server.member import reply_to
 from dynamo_ray.server.node import server
 from tests.support.loopback import Loopback, run
@@ -132,11 +133,17 @@ def test_ttl_renewal_on_a_node_of_an_old_release_fails_without_deleting_the_key(
     run(scenario())
 
 
-def test_coordinator_of_an_old_release_refuses_renewals_but_serves_other_operations(
-    tmp_path: Path, monkeypatch
-) -> None:
+@pytest.fixture
+def old_coordinators(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make coordinators act like those of a release that cannot renew."""
     monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
+    monkeypatch.setattr(coordinator_server, "fast_path_for", lambda server: None)
 
+
+@pytest.mark.usefixtures("old_coordinators")
+def test_coordinator_of_an_old_release_refuses_renewals_but_serves_other_operations(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact

@@ -26,6 +26,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -116,6 +117,24 @@ def one_connection(client: AsyncClient) -> Any:
 
 def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 20))
+
+
+@needs_fast_path
+def test_lone_exact_write_takes_the_fast_path_and_concurrent_ones_share_a_request() -> None:
+    def done(message: Any) -> ExactDone:
+        zeros = [0] * len(message.keys)
+        return ExactDone(zeros, zeros, message.values, zeros)
+
+    async def scenario() -> None:
+        async with connected(True) as (one, client):
+            one.answer, sender = done, client._shared.single_requests.sender
+            adding = asyncio.gather(*(client.exact.add("key", n) for n in range(20)))
+            await asyncio.sleep(0)
+            assert sender.waiting == 1
+            assert await adding == [*range(20)]
+            assert [len(message.keys) for message in one.asked] == [1, 19]
+
+    run_scenario(scenario)
 
 
 @needs_fast_path
