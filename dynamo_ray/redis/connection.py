@@ -40,8 +40,8 @@ class RedisConnection(asyncio.Protocol):
         self._output_bytes = self._last_reply_bytes = 0
         self._is_blocked = self._is_reading_paused = self._is_closed = False
         self._has_input_ended = self._is_leaving = self._drops_input = False
-        self._is_plain = False  # nothing is pending or special, so GETs may take their fast path
-        self._gets = b""  # the input that is on that path
+        self._is_plain = False  # nothing is pending or special, so input may skip the parser
+        self._gets = b""  # the input that `plain_gets` is answering
         self._has_discarded: bool | None = None  # in this QUIET_S; None while input is accepted
         self._counted_bytes = 0
         self._progress = 0, 0.0  # the unsent bytes at the last check, and when they last changed
@@ -58,10 +58,14 @@ class RedisConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._on_input(self)
-        if self._is_plain and not self._pipeline.is_busy and (keys := keys_of_gets(data)):
-            self._pipeline.is_busy, self._gets = True, data
-            self._server.plain_gets.read(keys, self._on_values)
-        elif self._has_discarded is None:
+        if self._is_plain and not self._pipeline.is_busy:
+            if keys := keys_of_gets(data):
+                self._pipeline.is_busy, self._gets = True, data
+                self._server.plain_gets.read(keys, self._on_values)
+                return
+            if self._pipeline.begin_quick_write(data, self._on_written):
+                return
+        if self._has_discarded is None:
             self._pipeline.parser.feed(data)
             self.advance()
         else:
@@ -173,6 +177,15 @@ class RedisConnection(asyncio.Protocol):
                 for value in values:
                     self.send(value)
         self.advance()
+
+    def _on_written(self, replies: list[Reply]) -> None:
+        if not self._is_plain or isinstance(replies[0], CommandError):
+            self._pipeline.end_quick_write(replies)
+            return
+        self._pipeline.is_busy = False
+        self._transport.write(encode(replies[0], self.session.protocol))
+        if self._is_blocked:
+            self.advance()
 
     def _on_turn(self) -> None:
         self._pipeline.is_busy = False

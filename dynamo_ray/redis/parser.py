@@ -14,10 +14,12 @@ SLICE_BYTES = 64 * 1024  # how much of its backlog the parser searches in one ca
 MAX_BULK_BYTES = 512 * 1024 * 1024  # as in Redis; a longer length means a damaged stream
 MAX_WORDS = 2**31 - 1
 MAX_WORDS_BEFORE_AUTH, MAX_BYTES_BEFORE_AUTH = 10, 16 * 1024
+SHORT_BYTES = 4096
 ARRAY, BULK = b"*$"
 TOO_LARGE: list[bytes] = [b""]
 """Returned in place of a command that exceeded the limit, and was skipped."""
 
+_BULK_HEADERS = [b"$%d" % length for length in range(SHORT_BYTES)]
 _WORD = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.S)
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.S)
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
@@ -153,6 +155,17 @@ class Parser:
             raise ProtocolError(problem)
         self._wanted = 0
         return None
+
+
+def only_command(data: bytes) -> list[bytes] | None:
+    """Return the words if `data` is exactly one short RESP array with no line break in a word."""
+    if len(data) > SHORT_BYTES:
+        return None
+    lines = data.split(b"\r\n")
+    words = lines[2::2]
+    headers = [_BULK_HEADERS[len(word)] for word in words]
+    headers.append(b"")  # what follows the last line break
+    return words if lines[1::2] == headers and lines[0] == b"*%d" % len(words) else None
 
 
 def _count(text: bytes, is_authenticated: bool) -> int:

@@ -17,11 +17,11 @@ from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
-from dynamo_ray.redis.logic.jobs import Words
-from dynamo_ray.redis.parser import Parser, ProtocolError
+from dynamo_ray.redis.logic.jobs import QuickJob, Step, Words
+from dynamo_ray.redis.parser import Parser, ProtocolError, only_command
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
 from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.store import NO_TIME, report_bug
+from dynamo_ray.redis.store import NO_TIME, OnReplies, report_bug
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
 # Its commands share a budget, so one with more words than that begins a window of its own.
@@ -31,6 +31,10 @@ FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
 FAIL_FAST_S = 0.25
 BYTES_PER_S = 8 * 1024 * 1024  # a large command or transaction gets more time
 INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
+QUICK_WRITES = {
+    name: COMMANDS[name] for name in b"SET SETEX PSETEX SETNX INCR INCRBY DECR DECRBY".split()
+}
+MAX_QUICK_WORDS = 6  # as in SET key value NX PX 100
 
 
 class Output(Protocol):
@@ -90,6 +94,31 @@ class Pipeline:
             self._task_writes = COMMANDS[words[0].upper()].writes
         else:
             self._output.send(self._affordable(outcome) if type(outcome) is list else outcome)
+
+    def begin_quick_write(self, data: bytes, on_replies: OnReplies) -> bool:
+        """Start `data` and return True if it is one short command of QUICK_WRITES.
+
+        This skips the parser, the session's checks and the window. So the connection must be idle,
+        logged in and outside a transaction.
+        """
+        words = only_command(data)
+        if not words or len(words) > MAX_QUICK_WORDS or self._fails_until:
+            return False
+        command = QUICK_WRITES.get(words[0].upper())
+        if command is None or not command.accepts(words):
+            return False
+        if len(words) > 3 and b"GET" in map(bytes.upper, words[3:]):  # the reply may be long
+            return False
+        session, server, self._began = self._session, self._session.server, runtime.monotonic()
+        self.is_busy = session.is_past_handshake = True
+        server.commands[command.name] += 1
+        steps, store = (Step(words[1], command.function, words, True),), server.store
+        store.add_job(QuickJob(steps, session.budget, on_replies, self._began + store.timeout_s))
+        return True
+
+    def end_quick_write(self, replies: list[Reply]) -> None:
+        """Send the reply to the command of `begin_quick_write`, and go on with later input."""
+        self._on_replies([constant(replies[0])], replies)
 
     def _affordable(self, reply: Reply) -> Reply:
         budget = self._session.budget

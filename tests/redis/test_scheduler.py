@@ -100,15 +100,60 @@ def test_write_conflict_reruns_the_commands_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
-def test_merged_incr_commands_are_resent_as_separate_atomic_adds_after_a_write_conflict():
+def test_commands_that_shared_a_read_are_resent_as_atomic_operations_after_a_write_conflict():
     driver = Driver()
-    for _ in range(10):
-        driver.add("INCR a")
+    for line in ["INCR a"] * 10 + ["EXPIRE a 5"]:
+        driver.add(line)
     driver.answer(*driver.asks(), (Outcome.DONE, 1, b"5"))
     (write,) = driver.asks()
-    assert operations(write) == [(Kind.SET, b"15", 1, KEEP_TTL)]
+    assert operations(write) == [(Kind.SET, b"15", 1, 5000)]
     driver.answer(write, (Outcome.REFUSED, 2, b"6"))
-    assert operations(*driver.asks()) == [(Kind.ADD, b"1", IF_INTEGER, 0)] * 10
+    assert driver.asks()[0].message.kinds == [Kind.ADD] * 10 + [Kind.EXPIRE]
+
+
+def test_queued_overwrites_of_a_key_are_one_write_of_the_last_value():
+    driver = Driver()
+    jobs = [driver.add("SET a 1", "GET a"), driver.add("SET a 2 EX 5")]
+    (write,) = driver.asks()
+    assert operations(write) == [(Kind.SET, b"2", None, 5000)] and not driver.scheduler.finished
+    driver.answer(write, (Outcome.DONE, 1, None))
+    assert [driver.replies(job) for job in jobs] == [[b"OK", b"1"], [b"OK"]]
+
+
+def test_queued_additions_to_a_key_are_one_addition_and_each_gets_its_own_total():
+    driver = Driver()
+    jobs = [driver.add(line) for line in ("INCR a", "DECRBY a 5", "INCRBY a 20", "INCR a")]
+    (write,) = driver.asks()
+    assert operations(write) == [(Kind.ADD, b"17", IF_INTEGER, 0)]
+    driver.answer(write, (Outcome.DONE, 1, b"117"))
+    assert [driver.replies(job) for job in jobs] == [[101], [96], [116], [117]]
+
+
+def test_refused_sum_of_additions_is_decided_for_each_command_after_a_read():
+    driver, held = Driver(), b"%d" % (2**63 - 2)
+    fits, overflows = driver.add("INCR a"), driver.add("INCR a")
+    driver.answer(*driver.asks(), (Outcome.REFUSED, 1, held))
+    driver.answer(*driver.asks(), (Outcome.DONE, 1, held))
+    driver.answer(*driver.asks(), (Outcome.DONE, 2, None))
+    assert (driver.replies(fits), driver.code(overflows)) == ([2**63 - 1], "ERR")
+
+
+@pytest.mark.parametrize(
+    "lines", [(f"INCRBY a {2**63 - 1}", f"DECRBY a {2**63 - 1}"), ("SET a 1", "INCR a")]
+)
+def test_writes_are_not_merged_if_they_differ_in_kind_or_one_could_overflow(lines):
+    driver = Driver()
+    for line in lines:
+        driver.add(line)
+    assert len(operations(*driver.asks())) == 2
+
+
+def test_timed_out_addition_is_left_out_of_the_sum():
+    driver = Driver()
+    driver.add("INCR a")
+    late = driver.add("INCRBY a 10")
+    late.deadline = -1.0
+    assert operations(*driver.asks())[0][1] == b"1" and driver.code(late) == "OVERLOADED"
 
 
 def test_delex_ifeq_deletes_only_the_version_that_it_read():

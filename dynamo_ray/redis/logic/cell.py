@@ -14,7 +14,13 @@ from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
 from dynamo_ray.core.setting_changes import how_to_allow
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own, is_own_with, may_be_own
+from dynamo_ray.redis.logic.own_keys import (
+    PROTECTED,
+    is_own,
+    is_own_with,
+    is_surely_users,
+    may_be_own,
+)
 
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
 MAX_SKEW_MS = 1000
@@ -181,8 +187,11 @@ class Cell:
         if self._knowledge == UNREAD and not self.is_changed:
             raise NeedsRead(shortcut)
 
-    def _check_owner(self) -> None:
-        if self.is_own:
+    def _check_owner(self, new_value: bytes | None = None) -> None:
+        if is_surely_users(self.key):
+            return
+        # A client could never again delete a value that looks like internal data.
+        if self.is_own or (may_be_own(self.key) and is_own_with(self.key, new_value)):
             raise Refusal(PROTECTED)
 
     def check_size(self, value_bytes: int) -> None:
@@ -192,15 +201,13 @@ class Cell:
     def put(self, value: bytes, expiry_ms: int = 0) -> None:
         """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""
         self.check_size(len(value))
-        self._check_owner()
-        if may_be_own(self.key) and is_own_with(self.key, value):
-            raise Refusal(PROTECTED)  # or the client could never delete it again
+        self._check_owner(value)
         if expiry_ms == KEEP and self.value is not None:
             self._value, self.is_changed = value, True
         elif 0 < expiry_ms <= self.now_ms:
             self.delete()
         else:
-            self._value, self._expiry_ms = value, max(0, expiry_ms)
+            self._value, self._expiry_ms = value, expiry_ms if expiry_ms > 0 else 0
             self.is_changed = self._has_new_expiry = True
 
     def put_own(self, value: bytes, expiry_ms: int) -> None:

@@ -109,3 +109,25 @@ class Job:
 
     def fail(self, text: str) -> None:
         self.replies = [ClusterError(text)] * len(self.steps)
+
+
+class QuickJob(Job):
+    """One short command that takes little time and has a short reply, whatever its key holds.
+
+    It is not charged to its budget, because measuring it would cost more than running it.
+    """
+
+    __slots__ = ()
+
+    def run(self, cell: Cell) -> None:
+        ((_, function, words, _),) = self.steps
+        saved = cell.save()
+        try:
+            self.replies = [function(cell, words)]
+        except NeedsRead:
+            raise
+        except CommandError as error:
+            self.replies = [error.with_traceback(None)]
+        except Exception as error:
+            cell.restore(saved)
+            self.replies = [InternalError(error)]

@@ -9,6 +9,7 @@ from dynamo_ray.add_ons import (
     AMBIGUOUS,
     COLUMNS_PREFIX,
     RESERVED,
+    SCRIPTS_PREFIX,
     SETS_PREFIX,
     is_value_of,
     kind_of,
@@ -19,6 +20,13 @@ PROTECTED = (
     " cannot change it; use another key, or the Python interface"
 )
 _ALL_OWN = SETS_PREFIX, COLUMNS_PREFIX, *RESERVED
+_WITHOUT_SLASH = SETS_PREFIX, COLUMNS_PREFIX, SCRIPTS_PREFIX
+_SLASH = ord("/")
+
+
+def is_surely_users(key: bytes) -> bool:
+    """Return True for most names that cannot hold internal data, faster than the checks below."""
+    return _SLASH not in key and not key.startswith(_WITHOUT_SLASH)
 
 
 def is_own(key: bytes) -> bool:

@@ -7,9 +7,10 @@
 
 A job is one connection's commands (steps) on one key. A cell is a local copy of the key, and a
 shortcut is an atomic operation that needs no read. Jobs that write a key take turns, and all that
-are waiting share the next turn. So a contended key costs one read and one write per turn, and this
-coordinator's clients never conflict with each other. A job is answered only when the write that
-includes it is acknowledged (rule conditional-commands).
+are waiting share the next turn. So a contended key costs one read and one write per turn (no read
+if all jobs overwrite it, or all add to it), and this coordinator's clients never conflict with each
+other. A job is answered only when the write that includes it is acknowledged (rule
+conditional-commands).
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from dynamo_ray.core.client.exact import (
     Batch,
     BatchQueue,
     ExactClient,
-    ExactWrite,
     failures_of,
     is_id_refused,
     may_retry,
@@ -34,7 +34,7 @@ from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.redis.logic.batch_queues import READ_BATCHES, WRITE_BATCHES, Row
+from dynamo_ray.redis.logic.batch_queues import NO_WRITE, READ_BATCHES, WRITE_BATCHES, Row, merged
 from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
 from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text
 from dynamo_ray.redis.logic.jobs import Job
@@ -159,23 +159,36 @@ class Scheduler:
     def _begin_turn(self, key: bytes) -> None:
         queue = self._writers[key]
         assert queue.jobs and not queue.open_rows  # turns on one key never overlap
-        jobs = [queue.jobs.popleft() for _ in range(min(len(queue.jobs), MAX_JOBS_PER_TURN))]
+        if len(queue.jobs) <= MAX_JOBS_PER_TURN:
+            jobs = list(queue.jobs)
+            queue.jobs.clear()
+        else:
+            jobs = [queue.jobs.popleft() for _ in range(MAX_JOBS_PER_TURN)]
+        rows = self._all_without_read(key, jobs)
+        if rows is None:
+            queue.open_rows = 1
+            self._gets.rows.append(Row(key, jobs, True))
+            return
+        queue.open_rows = len(rows)
+        for row in rows:
+            if row.write is NO_WRITE:  # the job was refused for its arguments alone
+                self._finish(row)
+            else:
+                self._queue_write(row)
+
+    def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
+        """Return the operations that run `jobs` on `key`, or None if it should be read first."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
         for job in jobs:
             row = self._without_read(key, job)
-            if row is None or (row.is_shortcut and prefers_read):
-                queue.open_rows = 1
-                self._gets.rows.append(Row(key, jobs, True))
-                return
+            if row is None or (prefers_read and row.is_shortcut and row.write.kind != Kind.ADD):
+                return None
             rows.append(row)
-        queue.open_rows = len(rows)
-        for row in rows:
-            if row.write.kind == Kind.GET:  # the job was refused for its arguments alone
-                self._finish(row)
-            else:
-                self._queue_write(row)
+        if len(rows) > 1 and (row := merged(rows)) is not None:
+            return [row]
+        return None if prefers_read and any(row.is_shortcut for row in rows) else rows
 
     def _without_read(self, key: bytes, job: Job) -> Row | None:
         """Return an operation that runs `job`'s commands without first reading `key`, or None."""
@@ -207,12 +220,16 @@ class Scheduler:
     # ---- requests
 
     def _queue_write(self, row: Row) -> None:
-        is_corrected = any(job.needs_cluster_time for job in row.jobs)
-        (self._corrected if is_corrected else self._writes).rows.append(row)
+        for job in row.jobs:
+            if job.needs_cluster_time:
+                self._corrected.rows.append(row)
+                return
+        self._writes.rows.append(row)
 
     def _send(self, queue: BatchQueue[Row]) -> list[Ask]:
         rows, now = queue.take(), self._now
-        for row in [row for row in rows if row.jobs[0].deadline < now]:
+        late = {row: None for row in rows for job in row.jobs if job.deadline < now}
+        for row in late:
             if queue.has_writes:  # its value may include the changes of the late jobs
                 rows.remove(row)
                 self._retry(row, OVERLOADED, is_immediate=True)
@@ -224,9 +241,11 @@ class Scheduler:
         if not queue.has_writes:
             kind = Kind.GET if queue is self._gets else Kind.INSPECT
             return [Ask(request, read_request([row.key for row in rows], kind))]
-        writes = [_write_of(row, self._wall_ms) for row in rows]
-        message = self._client.start(writes, self._wall_ms, queue is self._corrected)
-        request.ids = message.ids
+        keys, wall_ms = [row.key for row in rows], self._wall_ms
+        kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
+        ttls_ms = [expiry_ms and _ttl_ms(expiry_ms, wall_ms) for expiry_ms in expiries]
+        request.ids = self._client.begin(len(rows), wall_ms, queue is self._corrected)
+        message = self._client.request((keys, values, kinds, conditions, ttls_ms, request.ids))
         return [Ask(request, message)]
 
     def _on_results(self, request: Batch[Row], reply: ExactDone) -> None:
@@ -263,15 +282,19 @@ class Scheduler:
             self._finish(row)
 
     def _on_shortcut(self, row: Row, outcome: int, version: int, value: bytes | None) -> None:
-        (job,) = row.jobs
-        if outcome == Outcome.DONE:
-            total = value if row.write.kind == Kind.ADD else 1
-            assert total is not None
-            job.replies = [int(total)]
-        elif row.write.kind != Kind.ADD and not version:
-            job.replies = [0]
-        else:  # the command itself knows the right reply, which is usually an error
-            job.must_read = True
+        is_add, is_done = row.write.kind == Kind.ADD, outcome == Outcome.DONE
+        if is_add and is_done:
+            assert value is not None
+            total = int(value) - sum(row.amounts)
+            for job, amount in zip(row.jobs, row.amounts or (0,), strict=True):
+                total += amount
+                job.replies = [total]
+        elif not is_add and (is_done or not version):
+            (job,) = row.jobs
+            job.replies = [int(is_done)]
+        else:  # each command itself knows the right reply, which is usually an error
+            for job in row.jobs:
+                job.must_read = True
             self._retry(row, OVERLOADED, is_immediate=True)
             return
         self._finish(row)
@@ -319,11 +342,6 @@ class Scheduler:
             self._release(row.key)
         else:
             self._gets.rows.append(row)
-
-
-def _write_of(row: Row, wall_ms: int) -> ExactWrite:
-    kind, value, condition, expiry_ms = row.write
-    return ExactWrite(row.key, value, kind, condition, expiry_ms and _ttl_ms(expiry_ms, wall_ms))
 
 
 def _ttl_ms(expiry_ms: int, wall_ms: int) -> int:
