@@ -22,6 +22,7 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.native.bulk_rules import CompiledBulkRules
 from dynamo_ray.native.sources import checksum_of
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ class CompiledNode:
         node.replica.puts.use_map_type(new_map)
         self._exact: ExactOwner | None = None
         self.hasher = CompiledHasher(compiled)
+        self._bulk_rules = CompiledBulkRules(compiled)
         self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open_epochs: tuple[bytes | None, ...] = ()
         # Process one request. Returns False, and changes nothing, if it needs the slow path.
@@ -162,6 +164,7 @@ class CompiledNode:
     def _begin_exact(self) -> None:
         self._exact = exact = self._node.exact
         assert exact is not None
+        exact.proposer.rules = self._bulk_rules
         registers, acceptor = exact.registers, exact.acceptor
         self._compiled.begin_exact(
             registers.maps, acceptor.voting, registers.pending, acceptor.ttl_started_at

@@ -8,10 +8,13 @@ from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
 from typing_extensions import Buffer
 
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
+from dynamo_ray.core.exact.acceptor import Row
+from dynamo_ray.core.exact.bulk_rules import Proposal, ProposerState
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
 
 _T = TypeVar("_T")
+_Fields: TypeAlias = tuple[Any, ...]
 _Map: TypeAlias = dict[bytes, bytes]  # a Table, which the state machines take for a dict
 _Clock: TypeAlias = Callable[[], float]
 _Histogram: TypeAlias = tuple[Sequence[int], float]  # the count per bucket, and total seconds
@@ -33,10 +36,23 @@ class Library(Hashable, Protocol):
     InlineServer: type[InlineServer]
     InlineConnection: type[InlineConnection]
     Poller: type[Poller]  # only on Linux
+    SyncThread: type[SyncThread]  # only on Linux
     Sender: type[Sender]
     FoundBase: type[FoundBase]
     def crc32(self, data: Buffer, /) -> int: ...  # like `pack`, only if the CPU makes it fast
     def pack(self, fields: Sequence[Any], /) -> bytes | None: ...
+    def propose(
+        self,
+        acceptor: _Fields,
+        columns: _Fields,
+        settled_ms: int,
+        rows: tuple[int, ...],
+        state: ProposerState,
+        /,
+    ) -> list[Proposal]: ...
+    def accept_all(
+        self, acceptor: _Fields, following: bytes, columns: _Fields, now_ms: int, /
+    ) -> list[Row] | None: ...
     def mark_stale(self, stale: dict[int, bytearray], dirty: list[DirtyKeys], /) -> None: ...
     def find_stale(
         self, keys: Sequence[bytes], start: int, stop: int, stale: Buffer, /
@@ -213,6 +229,13 @@ class Poller:
         /,
     ) -> None: ...
     def wait(self, seconds: float | None, /) -> list[tuple[int, int]]: ...
+
+class SyncThread:
+    @property
+    def event(self) -> int: ...
+    def start(self, fd: int, frame: bytes, /) -> None: ...
+    def result(self) -> tuple[bool, int, float] | None: ...
+    def close(self) -> None: ...
 
 class Cipher:
     is_ended: bool

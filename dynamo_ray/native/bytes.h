@@ -53,6 +53,11 @@ static inline uint32_t read_le32(const uint8_t *pos) {
     return (uint32_t)pos[3] << 24 | (uint32_t)pos[2] << 16 | (uint32_t)pos[1] << 8 | pos[0];
 }
 
+static inline void write_u16(uint8_t *pos, uint16_t number) {
+    pos[0] = (uint8_t)(number >> 8);
+    pos[1] = (uint8_t)number;
+}
+
 static inline void write_u32(uint8_t *pos, uint32_t number) {
     const uint8_t bytes[4] = {(uint8_t)(number >> 24), (uint8_t)(number >> 16),
                               (uint8_t)(number >> 8), (uint8_t)number};

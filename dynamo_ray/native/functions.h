@@ -8,6 +8,7 @@ extern struct Names {
     PyObject *open_now, *open_calls, *send_now, *send_soon, *abort; /* of a Connection */
     PyObject *create_future, *set_result, *done;                    /* of asyncio */
     PyObject *deadline, *_chosen; /* of a request's handle, and of a get's result */
+    PyObject *get;                /* of a map */
 } names;
 
 /* Merkle tree hashing for core/replica/forest.py. The docstrings are in module.c. */
@@ -20,12 +21,17 @@ PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);
 PyObject *fill(PyObject *module, PyObject *args);
 
+/* The rules of bulk rounds, for bulk_rules.py. */
+PyObject *propose(PyObject *module, PyObject *args);
+PyObject *accept_all(PyObject *module, PyObject *args);
+
 /* Each of these adds the types and functions of one file to the module, or returns -1. */
 int add_table(PyObject *module);
 int add_node(PyObject *module);
 int add_coordinator(PyObject *module);
 int add_inline_server(PyObject *module);
 int add_poller(PyObject *module);
+int add_sync_thread(PyObject *module);
 int add_cipher(PyObject *module);
 int add_sender(PyObject *module);
 int add_results(PyObject *module);

@@ -17,6 +17,9 @@ static PyMethodDef functions[] = {
     {"replay", replay, METH_VARARGS,
      "Replay log frames until one needs Python. Return (frames read, records applied, end offset,"
      " last position applied, last position read)."},
+    {"propose", propose, METH_VARARGS, "Return the proposals for a bulk round."},
+    {"accept_all", accept_all, METH_VARARGS,
+     "Return the registers that accept a bulk round, or None if Python must vote."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -34,7 +37,7 @@ static bool intern_names(void) {
 #define INTERN(name) (names.name = PyUnicode_InternFromString(#name))
     return INTERN(open_now) && INTERN(open_calls) && INTERN(send_now) && INTERN(send_soon) &&
            INTERN(abort) && INTERN(create_future) && INTERN(set_result) && INTERN(done) &&
-           INTERN(deadline) && INTERN(_chosen);
+           INTERN(deadline) && INTERN(_chosen) && INTERN(get);
 }
 
 /* Returns whether this build evaluates the argument of assert(). */
@@ -45,9 +48,9 @@ static int assertions_are_active(void) {
 }
 
 PyMODINIT_FUNC PyInit__compiled(void) {
-    int (*const parts[])(PyObject *) = {add_node,   add_table, add_coordinator,   add_results,
-                                        add_sender, add_crc32, add_inline_server, add_columns,
-                                        add_poller, add_cipher};
+    int (*const parts[])(PyObject *) = {add_node,   add_table,  add_coordinator,   add_results,
+                                        add_sender, add_crc32,  add_inline_server, add_columns,
+                                        add_poller, add_cipher, add_sync_thread};
     crc32_init();
     PyObject *result = timing_init() || !intern_names() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)

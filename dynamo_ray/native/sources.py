@@ -13,7 +13,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.exact import content
+from dynamo_ray.core.exact import ballots, bulk_rules, content
 from dynamo_ray.core.messages import exact, messages, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
 from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, expiry, mint, version
@@ -58,7 +58,7 @@ def formats_header() -> str:
         "PUT_ID_SIZE": mint.PUT_ID_BYTES,
         "MAC_SIZE": context.MAC_BYTES,
         "TOKEN_HEAD_SIZE": context.CLOCK_AT,
-        **_offsets(content.HEAD, "{}_AT", "_ VERSION TTL SINCE _ COUNT"),
+        **_offsets(content.HEAD, "{}_AT", "_ VERSION TTL SINCE FORGOTTEN COUNT"),
         "SINCE_SIZE": content.ID_BYTES,
         "CONTENT_HEAD": content.HEAD.size,
         "CONTENT_ENTRY": content.ENTRY.size,
@@ -71,8 +71,27 @@ def formats_header() -> str:
         "COMBINE_BYTES": unpersisted.COMBINE_BYTES,
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
+        **_for_exact_writes(),
     }
-    return "".join(f"#define {name} {number:d}\n" for name, number in numbers.items())
+    return "".join(f"#define {name} {number + 0}\n" for name, number in numbers.items())
+
+
+def _for_exact_writes() -> dict[str, float]:
+    return {
+        **_offsets(content.ENTRY, "ENTRY_{}_AT", "_ BEFORE OUTCOME VERSION SUM"),
+        "CONTENT_HAS_VALUE": content.HAS_VALUE,
+        "CONTENT_NO_MARGIN": content.NO_MARGIN,
+        "ID_CLIENT_AT": content.CLIENT.start,
+        "ID_CLIENT_SIZE": content.CLIENT.stop - content.CLIENT.start,
+        "ID_RETENTION_MS": content.ID_RETENTION_MS,
+        "MAX_AHEAD_MS": content.MAX_AHEAD_MS,
+        "MAX_DRIFT": content.MAX_DRIFT,
+        "IF_PRESENT": exact.IF_PRESENT,
+        "IF_INTEGER": exact.IF_INTEGER,
+        "IF_ABSENT_SINCE_0": exact.if_absent_since(0),
+        "BALLOT_TAIL_SIZE": ballots.BALLOT_TAIL_BYTES,
+        "MAX_BULK_IDS": bulk_rules.MAX_BULK_IDS,
+    }
 
 
 def _kinds(module: object, classes: str) -> dict[str, int]:

@@ -34,7 +34,7 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
-from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd
+from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd, segment_path
 from dynamo_ray.storage.markers import (
     REACHED,
     UNSYNCED,
@@ -256,6 +256,12 @@ class Store:
 
     def take_back_log(self, size: int, position: int, is_torn: bool) -> None:
         self._ready.take_back(size, position, is_torn)
+
+    def on_sync_failed(self, segment: int, reason: str) -> SyncFailedError:
+        """Record that C code failed to fsync a log segment, and return the error to report."""
+        error = SyncFailedError(f"{self._disk.name}/{segment_path(segment)}", reason)
+        self._give_up(error)
+        return error
 
     def sync(self) -> int:
         """Make all appended records durable, and return the sequence number of the last log frame.

@@ -22,11 +22,12 @@ from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
-from dynamo_ray.native import new_map
+from dynamo_ray.native import module, new_map
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, size_of, try_write
 from dynamo_ray.server.node.snapshots import SnapshotTask
 from dynamo_ray.server.node.storage import opening_of
+from dynamo_ray.server.node.synced_appends import OnEnd, SyncedAppends
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
@@ -85,7 +86,12 @@ class RegisterStore:
         sizes = [sum(map(len, of.values())) for of in self.maps]
         self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
         self._is_closed = False
-        self._writer = Writer[PersistVotes](self._append, self._on_written, size_of)
+        compiled = module()
+        has_thread = compiled is not None and hasattr(compiled, "SyncThread")
+        self._appends = SyncedAppends(compiled) if compiled and has_thread else None
+        self._writer = Writer[PersistVotes](
+            self._append, self._on_written, size_of, start=self._start_append
+        )
         self._snapshot_task: asyncio.Task[None] | None = None
         self._snapshot: SnapshotTask | None = None
         self._renew()
@@ -144,6 +150,8 @@ class RegisterStore:
             self._snapshot_task.cancel()
             await asyncio.wait([self._snapshot_task])
         await self._writer.close(self._close_store)
+        if self._appends is not None:
+            self._appends.close()
 
     def abandon(self) -> None:
         """Simulate a kill: release the directory without further writes or callbacks."""
@@ -153,6 +161,8 @@ class RegisterStore:
         if self._snapshot_task is not None:
             self._snapshot_task.cancel()
         self._writer.abandon()
+        if self._appends is not None:
+            self._appends.close()
         self._close_disks()
 
     def _close_store(self) -> None:
@@ -177,6 +187,12 @@ class RegisterStore:
             self._maybe_snapshot()
         else:
             self.on_failed(problem.cut_back)
+
+    def _start_append(self, batch: list[PersistVotes], on_end: OnEnd) -> bool:
+        if self._appends is None or self.log is None:
+            return False
+        needs_other_files = self._lacks_marker or self.log.store.doubted
+        return not needs_other_files and self._appends.start(self.log, batch, on_end)
 
     def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
         try:

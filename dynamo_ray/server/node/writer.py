@@ -38,6 +38,8 @@ class Writer(Generic[Record]):
     - `size_of(record)` returns a record's size in bytes.
     - `is_inline(size)` decides whether a batch is written on the event loop instead of in a thread.
     - `soon(callback)` schedules a callback for the end of the current loop iteration.
+    - `start(records, on_end)` may write a batch in the background, and then returns True. If it
+      calls `on_end(False)`, it has appended nothing, and `write` gets the batch.
     """
 
     def __init__(
@@ -48,6 +50,7 @@ class Writer(Generic[Record]):
         *,
         is_inline: Callable[[int], bool] = lambda size: False,
         soon: Callable[[Callable[[], None]], object] | None = None,
+        start: Callable[[list[Record], Callable[[bool], None]], bool] = lambda *_: False,
     ) -> None:
         # The queue is unbounded, because the number of requests in flight is already limited.
         self.waiting: list[Record] = []
@@ -55,7 +58,7 @@ class Writer(Generic[Record]):
         self.is_busy = False
         """True while the writer's thread is using the log, and after the writer is closed."""
         self._write, self._on_written, self._size_of = write, on_written, size_of
-        self._is_inline, self._soon = is_inline, soon
+        self._is_inline, self._soon, self._start = is_inline, soon, start
         self._is_scheduled = False
         self._dequeued = 0
         self._jobs: deque[_Job] = deque()
@@ -82,9 +85,10 @@ class Writer(Generic[Record]):
                 size = sum(map(self._size_of, records))
                 if self._is_inline(size):
                     self._report(records, size, self._write(records))
+                elif self._start(records, partial(self._on_background_end, records, size)):
+                    self.is_busy = True
                 else:
-                    on_end = partial(self._on_end, records, size)
-                    self._in_thread(partial(self._write, records), on_end)
+                    self._write_in_thread(records, size)
             else:
                 break
 
@@ -151,11 +155,23 @@ class Writer(Generic[Record]):
         self.is_busy = True
         self._thread.run(act).add_done_callback(on_end)
 
-    def _on_end(self, records: list[Record], size: int, working: asyncio.Future[Any]) -> None:
+    def _write_in_thread(self, records: list[Record], size: int) -> None:
+        write = partial(self._write, records)
+        self._in_thread(write, lambda working: self._on_end(records, size, working.result))
+
+    def _on_background_end(self, records: list[Record], size: int, is_written: bool) -> None:
+        if is_written:
+            self._on_end(records, size, lambda: None)
+        else:
+            self._write_in_thread(records, size)
+
+    def _on_end(
+        self, records: list[Record], size: int, outcome: Callable[[], AppendFailedError | None]
+    ) -> None:
         if not self._is_closed:
             self.is_busy = False
             try:
-                self._report(records, size, working.result())
+                self._report(records, size, outcome())
             finally:
                 self.process()
 
