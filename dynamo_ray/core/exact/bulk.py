@@ -122,8 +122,9 @@ class BulkProposer(Proposer):
         out: list[Effect] = []
         for id_, bulk in list(self._bulks.items()):
             # An owner that refused, or was left out as unreachable, may be able to vote by now.
-            lacks_owner = len(bulk.waits_for) - bulk.needed < self._ring.copies - self.quorum
-            is_stuck = lacks_owner and now_ms - bulk.began_ms > UNRESPONSIVE_MS
+            missing = self._ring.copies - self.quorum + bulk.needed - len(bulk.waits_for)
+            down = unreachable.intersection(self._ring.owners(bulk.places[0][0])) - bulk.waits_for
+            is_stuck = missing > len(down) and now_ms - bulk.began_ms > UNRESPONSIVE_MS
             is_lost = len(bulk.waits_for - unreachable) < bulk.needed
             if is_stuck or is_lost or bulk.expires_ms <= now_ms:
                 out += self._abandon(id_)

@@ -14,7 +14,13 @@ from typing import TypeGuard
 from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import NO_BALLOT, ballot_counter, has_acceptor_ids, make_ballot
+from dynamo_ray.core.exact.ballots import (
+    NO_BALLOT,
+    NO_NODE_ID,
+    ballot_counter,
+    has_acceptor_ids,
+    make_ballot,
+)
 from dynamo_ray.core.exact.content import (
     Content,
     Result,
@@ -35,7 +41,7 @@ from dynamo_ray.core.exact.requests import (
 )
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Send, Wake
-from dynamo_ray.core.messages.exact import ExactDone, Operate
+from dynamo_ray.core.messages.exact import ExactDone, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
@@ -82,6 +88,15 @@ class PaxosRound:
     refused: frozenset[bytes] = NOBODY
     lost: frozenset[bytes] = NOBODY  # unreachable owners
     without_votes: frozenset[bytes] = NOBODY  # owners that refused because they lack votes
+
+    @property
+    def refuses_proposed_write(self) -> bool:
+        """True if a result refuses a write that an earlier try has sent in an accept.
+
+        An owner outside the majority may hold that write, so a higher accept must override it.
+        """
+        results = self.results
+        return any(one.is_proposed and got.outcome is not Outcome.DONE for one, got, _ in results)
 
     def begin_step(self, step: PaxosPhase, ids: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.acceptor_ids, self.ballot, self.began_ms = step, ids, ballot, now_ms
@@ -329,7 +344,8 @@ class Proposer:
         held, age_ms = latest_content(votes, current.own_content)
         self._expire(current.waiting, out)
         after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
-        if not current.waiting or (after == held and is_settled):
+        is_final = after == held and is_settled and not current.refuses_proposed_write
+        if is_final or not current.waiting:
             self._end(current, out)
         elif current.step is PaxosPhase.READING:
             # A stale owner has often restarted, and then refuses all but much higher ballots.
@@ -459,7 +475,8 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     age_ms = max([vote.age_ms for vote in shown])
     if age_ms < 0:  # all are estimates, and this is the lowest, so one wrong clock does no harm
         age_ms = ~age_ms
-    if latest != NO_BALLOT and not shown[0].watermark:  # else the ballot is a cutoff
+    is_cutoff = shown[0].watermark or latest.endswith(NO_NODE_ID)  # its watermark may be empty
+    if latest != NO_BALLOT and not is_cutoff:
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
     watermark = EMPTY_WATERMARK
     for vote in votes:
