@@ -1,19 +1,33 @@
 """Deliberate bugs, each of which disables one safety rule of the exact-key state machines.
 
-Each bug is a function that takes pytest's monkeypatch. test_safety_rules.py and test_world.py show
-what goes wrong with it.
+Each bug is a function that takes pytest's monkeypatch. test_safety_rules.py, test_bulk_rules.py and
+test_every_order.py show what goes wrong with it. No bug affects the C code.
 """
 
 from __future__ import annotations
 
+import inspect
+import textwrap
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from types import CodeType
 from typing import Any
 
-from dynamo_ray.core.exact import acceptor, acceptor_recovery, content, owner, proposer
+from dynamo_ray.core.exact import (
+    acceptor,
+    acceptor_recovery,
+    bulk,
+    bulk_rules,
+    content,
+    owner,
+    proposer,
+)
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
+from dynamo_ray.core.exact.bulk import BulkProposer
+from dynamo_ray.core.exact.bulk_rules import BulkRules
 from dynamo_ray.core.exact.content import NO_ID
 from dynamo_ray.core.exact.metadata import PartitionMeta, Watermark
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -24,14 +38,21 @@ from dynamo_ray.core.messages.effects import Reply
 from tests.support.assertions import disable_core_assertions
 
 BREAKS: dict[str, Callable[[Any], None]] = {}
+BULK_BREAKS: dict[str, Callable[[Any], None]] = {}
+"""The bugs that affect only bulk rounds."""
 
 
-def breaks(rule: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
-    """Return a decorator that registers a function in BREAKS as the way to disable `rule`."""
+def breaks(rule: str, *bulk_twins: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
+    """Return a decorator that registers a function in BREAKS as the way to disable `rule`.
+
+    `bulk_twins` are the same rules for bulk rounds, in BULK_BREAKS. They are disabled too.
+    """
 
     def enter(how: Callable[[Any], None]) -> Callable[[Any], None]:
         def apply(patch: Any) -> None:
             disable_core_assertions(patch)
+            for twin in bulk_twins:
+                BULK_BREAKS[twin](patch)
             how(patch)
 
         BREAKS[rule] = apply
@@ -46,7 +67,9 @@ def around(patch: Any, where: Any, name: str, how: Callable[..., Any]) -> None:
     patch.setattr(where, name, lambda *args, **more: how(before, *args, **more))
 
 
-@breaks("an acceptor accepts nothing below what it promised")
+@breaks(
+    "an acceptor accepts nothing below what it promised", "no ballot below a promise is accepted"
+)
 def _(patch: Any) -> None:
     def vote(before: Any, self: Any, place: Any, meta: Any, asked: Any, *rest: Any) -> Any:
         if asked[1] is not None:
@@ -60,7 +83,7 @@ def _(patch: Any) -> None:
     around(patch, Acceptor, "_vote", vote)
 
 
-@breaks("no ballot is promised twice")
+@breaks("no ballot is promised twice", "a conditional ballot is promised only once")
 def _(patch: Any) -> None:
     def vote(before: Any, self: Any, place: Any, meta: Any, asked: Any, *rest: Any) -> Any:
         register = self.register(*place)
@@ -74,7 +97,7 @@ def _(patch: Any) -> None:
     around(patch, Acceptor, "_vote", vote)
 
 
-@breaks("an answer waits for the fsync of all that it shows")
+@breaks("an answer waits for the fsync of all that it shows", "the reply waits for the fsync")
 def _(patch: Any) -> None:
     patch.setattr(Registers, "reply", lambda self, to, message, shown: [Reply(to, message)])
 
@@ -119,7 +142,7 @@ def _(patch: Any) -> None:
     )
 
 
-@breaks("votes count only under the same acceptor ids")
+@breaks("votes count only under the same acceptor ids", "an owner with other acceptor ids refuses")
 def _(patch: Any) -> None:
     def on_vote(before: Any, self: Any, to: Any, message: Any, now_ms: int) -> Any:
         acceptor_ids = [self.meta(partition).acceptor_ids for partition in message.partitions]
@@ -187,7 +210,8 @@ def _(patch: Any) -> None:
 
 @breaks("an id that may have been forgotten is not done again")
 def _(patch: Any) -> None:
-    around(patch, proposer, "pruned", lambda tidy, *given: tidy(*given)._replace(forgotten=NO_ID))
+    for module in (proposer, bulk_rules):
+        around(patch, module, "pruned", lambda tidy, *given: tidy(*given)._replace(forgotten=NO_ID))
 
 
 @breaks("an operation that its client has finished is not applied again")
@@ -259,3 +283,236 @@ def _(patch: Any) -> None:
         self._begun = Sticky()
 
     around(patch, VoteRecovery, "__init__", begin)
+
+
+@breaks("a write that was proposed is refused only under a higher accepted ballot")
+def _(patch: Any) -> None:
+    patch.setattr(proposer.PaxosRound, "refuses_proposed_write", False)
+
+
+def rewrite(function: Any, old: str, new: str, patch: Any) -> None:
+    """Replace the text `old` in a function's source with `new`."""
+    disable_core_assertions(patch)
+    source = textwrap.dedent(inspect.getsource(function))
+    assert old in source, f"{function.__qualname__} no longer contains {old!r}"
+    # The class provides the cell that `super()` needs.
+    source = "class Mutant:\n" + textwrap.indent(source.replace(old, new), "    ")
+    code = compile(source, "<mutant>", "exec", optimize=1)
+    for name in ("Mutant", function.__name__):
+        code = {one.co_name: one for one in code.co_consts if isinstance(one, CodeType)}[name]
+    patch.setattr(function, "__code__", code)
+
+
+def bulk_break(rule: str, function: Any, old: str, new: str) -> None:
+    BULK_BREAKS[rule] = partial(rewrite, function, old, new)
+
+
+# What an owner accepts.
+bulk_break(
+    "no ballot below a promise is accepted",
+    bulk_rules._may_accept,
+    "register.promised",
+    "NO_BALLOT",
+)
+bulk_break(
+    "a prepared ballot below a promise is refused",
+    bulk_rules._may_accept,
+    "ballot >= register.promised",
+    "True",
+)
+bulk_break(
+    "a conditional ballot is promised only once", bulk_rules._may_accept, "ballot <= ", "ballot < "
+)
+bulk_break(
+    "a base below the accepted ballot is refused",
+    bulk_rules._may_accept,
+    "register.accepted or meta.cutoff",
+    "meta.cutoff",
+)
+bulk_break("a base below the cutoff is refused", bulk_rules._may_accept, " or meta.cutoff", "")
+bulk_break(
+    "a new key's version exceeds the GC watermark",
+    bulk_rules._follows_watermark,
+    "version > ",
+    "version >= ",
+)
+bulk_break(
+    "a new key refuses the ids below the GC watermark",
+    bulk_rules._follows_watermark,
+    "meta.watermark.id",
+    "b''",
+)
+bulk_break(
+    "a key whose base is a cutoff counts as new",
+    bulk_rules._may_accept,
+    "base.endswith(NO_NODE_ID)",
+    "False",
+)
+bulk_break(
+    "an owner that may not vote refuses", BulkRules.vote, "acceptor.votes_for(partition)", "True"
+)
+bulk_break(
+    "an owner with other acceptor ids refuses", BulkRules.vote, "meta.acceptor_ids == ids", "True"
+)
+bulk_break(
+    "an owner promises the following ballot", BulkRules.vote, "ids + message.following", "ballot"
+)
+bulk_break("an owner times a TTL from its accept", BulkRules.vote, "is_new=True", "is_new=False")
+bulk_break("a corrupt request is refused", BulkRules.vote, "is_valid_request(message)", "True")
+bulk_break(
+    "the reply waits for the fsync",
+    BulkProposer.on_accept,
+    "registers.reply_after_all(to, reply)",
+    "[Reply(to, reply)]",
+)
+
+# Which ballot a proposer uses.
+bulk_break(
+    "the proposer promises a conditional ballot",
+    bulk_rules._promise,
+    "encode_register(ballot,",
+    "encode_register(register.promised,",
+)
+bulk_break(
+    "a conditional ballot exceeds the proposer's promise",
+    bulk_rules._promise,
+    "register.promised < ",
+    "",
+)
+bulk_break(
+    "a conditional ballot is reserved",
+    bulk_rules._promise,
+    " <= acceptor.meta(partition).reserved",
+    "",
+)
+bulk_break("the reservation is fsynced", bulk_rules._promise, "registers.pending", "()")
+bulk_break(
+    "the base is fsynced",
+    bulk_rules._promise,
+    "register.content))",
+    "register.content)) is not None",
+)
+bulk_break(
+    "conditional ballots need a majority of at most two",
+    BulkProposer._begin_bulk,
+    "quorum <= 2",
+    "True",
+)
+bulk_break("a prepared ballot is used once", bulk_rules._propose, "prepared.pop", "prepared.get")
+bulk_break(
+    "a prepared ballot needs the previous write",
+    bulk_rules._propose,
+    "previous != register.accepted",
+    "False",
+)
+bulk_break(
+    "a prepared ballot needs the current acceptor ids",
+    bulk_rules._propose,
+    "has_acceptor_ids(ballot, meta.acceptor_ids)",
+    "ballot",
+)
+bulk_break("an absent key's base is the cutoff", bulk_rules._propose, " or meta.cutoff", "")
+bulk_break(
+    "an absent key starts from the GC watermark",
+    bulk_rules._propose,
+    "meta.watermark.content",
+    "Content()",
+)
+
+# Which writes get a round of their own.
+bulk_break(
+    "a proposer that may not vote proposes nothing",
+    bulk_rules._propose,
+    "acceptor.votes_for(partition)",
+    "True",
+)
+bulk_break("a failed condition is not proposed", bulk_rules._propose, "after is before", "False")
+bulk_break("a retry is not proposed", BulkProposer.on_operate, " or message.again", "")
+bulk_break(
+    "an id from the future is not proposed",
+    bulk_rules._propose,
+    "is_ahead(operation.id, state.wall_ms)",
+    "False",
+)
+bulk_break("a repeated key is not proposed", bulk._unique_rows, "counts[key] == 1", "True")
+bulk_break(
+    "a key in a bulk round is not proposed", bulk_rules._propose, "place in state.in_bulk", "False"
+)
+bulk_break(
+    "a key in its own round is not proposed",
+    bulk_rules._propose,
+    "place in state.in_rounds",
+    "False",
+)
+bulk_break(
+    "a write that depends on an expiry asks other owners",
+    bulk_rules._depends_on_expiry,
+    "not is_blind",
+    "False",
+)
+bulk_break(
+    "a write that keeps a TTL asks other owners",
+    bulk_rules._depends_on_expiry,
+    "operation.ttl_ms == KEEP_TTL",
+    "False",
+)
+bulk_break(
+    "an estimated age expires nothing",
+    bulk_rules._observed_age_ms,
+    "acceptor.is_estimated(place)",
+    "False",
+)
+bulk_break("a round has a size limit", BulkRules.propose, "size <= state.max_bytes", "True")
+
+# How a round ends.
+bulk_break(
+    "the proposer is not the first to accept a conditional ballot",
+    BulkProposer._may_vote_first,
+    "self.quorum == 1",
+    "True",
+)
+bulk_break("a round needs a majority", BulkProposer.on_accepted, "needed == 0", "needed <= 1")
+bulk_break("a refusal is no vote", BulkProposer.on_accepted, " or reply.refused", "")
+bulk_break(
+    "a write that an owner may yet accept is unknown",
+    BulkProposer._abandon,
+    "refusals[at] < bulk.asked",
+    "not refusals[at]",
+)
+bulk_break(
+    "a lost reply is no refusal",
+    BulkProposer._on_not_accepted,
+    "isinstance(reply, Refused) and reply.code in NOT_VOTED",
+    "True",
+)
+bulk_break(
+    "the proposer's own vote makes a write unknown",
+    BulkProposer._vote_too,
+    "bulk.asked + 1",
+    "bulk.asked",
+)
+bulk_break(
+    "a write that all have refused is not applied",
+    BulkProposer._abandon,
+    "refusals[at] < bulk.asked",
+    "True",
+)
+bulk_break("a change of owners ends a round", BulkProposer.on_ring, "list(self._bulks)", "()")
+bulk_break(
+    "a refused round does not wait for a silent owner", BulkProposer.on_tick, "is_stuck or ", ""
+)
+bulk_break(
+    "a slow round goes on while the missing owner is down",
+    BulkProposer.on_tick,
+    "missing > len(down)",
+    "missing",
+)
+bulk_break(
+    "a late refusal raises the next ballot",
+    BulkProposer._on_not_accepted,
+    "self.on_promised(promised)",
+    "pass",
+)
+bulk_break(
+    "queued operations follow a round", BulkProposer._finish, "if self._queues:", "if False:"
+)

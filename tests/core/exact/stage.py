@@ -13,7 +13,7 @@ from typing import Any
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code
-from dynamo_ray.core.messages.paxos import TransferRegisters, Vote
+from dynamo_ray.core.messages.paxos import Accept, TransferRegisters, Vote
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.world import Node, Process, World, founded
 
@@ -31,7 +31,6 @@ class Stage(World):
     """A scripted cluster with N owners of one partition (n0, n1, ...) and two spare nodes."""
 
     slow_disks: Set[int] = frozenset()
-    has_bulk_rounds = False
     is_quiet = False
     """No member tells another what it knows of all."""
 
@@ -54,6 +53,9 @@ class Stage(World):
         for member in self.founded.config.members:
             self.nodes.append(Node(self, member.node, self.founded))
         self.go(10)
+
+    def has_bulk_rounds(self) -> bool:
+        return False
 
     def disk_delay(self, node: Node) -> float:
         return 1e6 if int(node.node[4:]) in self.slow_disks else 0.1
@@ -143,6 +145,14 @@ class Stage(World):
         self.waits_for, self.caller.is_done = None, False
         return record[2], record[4]
 
+    def send(self, by: int, *keys: bytes, value: bytes = b"1", kind: Kind = Kind.ADD) -> list[Any]:
+        """Send one request that writes `keys`, outside the history. Return a list for its reply."""
+        rows = [(key, 0, kind, value, None, 0, self.new_id()) for key in keys]
+        request, replies = Operate(*map(list, zip(*rows, strict=True))), list[Any]()
+        node = self.nodes[by].node
+        self.ask(self.caller, node, request, lambda *end: replies.append(end[2]), 10_000, 5000)
+        return replies
+
     def new_id(self) -> bytes:
         return self.wall_ms.to_bytes(8, "big") + b"calls" + self.unique(3)
 
@@ -193,9 +203,29 @@ class Stage(World):
         )
 
 
+class BulkStage(Stage):
+    """A scripted cluster with bulk rounds, whose owners have already reserved ballots."""
+
+    def __init__(self, n: int = 3) -> None:
+        self.sent: list[Any] = []
+        """The Paxos requests that nodes have sent to each other."""
+        super().__init__(n)
+        self.send(0, b"reserves ballots")
+        self.go()
+        self.sent.clear()
+
+    def has_bulk_rounds(self) -> bool:
+        return True
+
+    def ask(self, source: Any, node: bytes, message: Any, *more: Any) -> None:
+        if isinstance(message, Accept | Vote):
+            self.sent.append(message)
+        super().ask(source, node, message, *more)
+
+
 def is_accept(source: Any, target: Any, message: Any) -> bool:
     """Return whether the message is a Paxos accept request."""
-    return isinstance(message, Vote) and message.contents[0] is not None
+    return isinstance(message, Accept | Vote) and message.contents[0] is not None
 
 
 def is_last_page(source: Any, target: Any, message: Any) -> bool:

@@ -14,7 +14,7 @@ from dynamo_ray.core.exact.compaction import Compaction
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.paxos import CutoffSet, RecoverRegisters, SetCutoff
-from tests.core.exact.breaks import around
+from tests.core.exact.breaks import BULK_BREAKS, around
 from tests.core.exact.stage import Stage, is_accept
 from tests.core.exact.world import FAULTS, World
 
@@ -133,6 +133,7 @@ def votes_ignore_the_cutoff(patch) -> None:
         return before(self, place, meta._replace(cutoff=b""), *rest)
 
     around(patch, Acceptor, "_vote", vote)
+    BULK_BREAKS["a base below the cutoff is refused"](patch)
 
 
 def replacements_keep_outdated_registers(patch) -> None:

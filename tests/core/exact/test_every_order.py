@@ -6,9 +6,12 @@ more than 10^17 orders, which share about 300,000 states.
 The search checks that a read returns every acknowledged write, and that two nodes never vote in the
 same acceptor id of a slot. If a safety rule is disabled, it finds an order that violates this.
 
+Further cases run bulk rounds, also with two proposers. Instead of reading once, they check after
+every event what a prepare at each majority would find.
+
 An event affects one node, and its result depends only on that node's state. So each pair of state
 and event runs once, on a copy of the real state machines, and the search itself works on their
-indexes. Messages can be reordered or delayed forever. Refused requests are not retried here;
+indexes. Messages can be reordered or delayed forever. Only one case retries a refused round;
 test_world.py covers retries with random runs.
 """
 
@@ -19,6 +22,8 @@ import pickle
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from enum import Enum
+from functools import partial
+from itertools import combinations
 from typing import Any, ClassVar, NamedTuple
 
 import pytest
@@ -37,8 +42,15 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send
 from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.messages.paxos import Forget, RecoverRegisters, TransferRegisters, Vote, Voted
-from tests.core.exact.breaks import BREAKS
+from dynamo_ray.core.messages.paxos import (
+    Accept,
+    Forget,
+    RecoverRegisters,
+    TransferRegisters,
+    Vote,
+    Voted,
+)
+from tests.core.exact.breaks import BREAKS, BULK_BREAKS
 from tests.core.exact.world import founded
 
 FOUNDED = founded(3, 1, 1, 10_000)
@@ -47,6 +59,8 @@ SPARE = 3  # owns nothing at first; 0, 1 and 2 are the owners
 CLIENT = -1
 FIRST, WRITE, READ = 0, 1, 2  # the client's operations, in order
 ID = bytes(7) + b"\1" + b"calls"
+RIVAL = 3  # a conditional put at another proposer
+PUT_ID = bytes(7) + b"\2" + b"calls"  # later than ID
 NEVER_MS = 1 << 40
 LATER_MS = 1 << 30  # a time at which tombstones may be removed
 Event = tuple[Any, ...]  # (node number, method name, *arguments)
@@ -54,6 +68,8 @@ Event = tuple[Any, ...]  # (node number, method name, *arguments)
 
 class Node:
     """One node with its state machine, disk and view. `out` collects the events that it causes."""
+
+    has_bulk_rounds = False
 
     def __init__(self, number: int) -> None:
         self.number, self.me, self.placement = number, NODES[number], FOUNDED
@@ -72,6 +88,7 @@ class Node:
         settings = self.placement.config.settings
         self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
+        self.owner.proposer.is_enabled = self.has_bulk_rounds
         self.owner.on_incarnation(b"life %d.%d" % (self.number, self.starts))
 
     def do(self, effects: list[Any]) -> None:
@@ -102,6 +119,21 @@ class Node:
         request = Operate([b"k"], [0], [kind], [value], [None], [0], [id_])
         self.do(self.owner.on_request((CLIENT, which), request, NEVER_MS, 0))
 
+    def put(
+        self,
+        which: int,
+        value: bytes,
+        counter: int,
+        condition: int | None = None,
+        key: bytes = b"k",
+    ) -> None:
+        """Start a put. If it needs a new ballot, that has a counter above `counter`."""
+        self.owner.proposer._number = max(counter, self.owner.proposer._number)
+        request = Operate(
+            [key], [0], [Kind.PUT], [value], [condition], [0], [PUT_ID + value.ljust(3)]
+        )
+        self.do(self.owner.on_request((CLIENT, which), request, NEVER_MS, 0))
+
     def on_question(self, to: Any, message: Any, epoch: bytes) -> None:
         if isinstance(message, TransferRegisters):
             self.do(self.owner.on_transfer_registers(to, message, 0, 1))
@@ -128,6 +160,11 @@ class Node:
 
     def tick(self) -> None:
         self.do(self.owner.on_tick(0, LATER_MS, frozenset()))
+
+    def wake(self) -> None:
+        """Retry the rounds that have been refused."""
+        if self.owner.proposer._backoffs:
+            self.do(self.owner.on_wake(1000))
 
     def lose_power(self) -> None:
         self.start()
@@ -221,12 +258,18 @@ class Node:
             return replacement is not None and replacement.open_requests.get(node) is request
         if id(request) in self.owner._remover._batches:
             return True
+        if isinstance(request, Accept):
+            return request.following in self.owner.proposer._bulks
         if isinstance(request, Vote):
             proposer = self.owner.proposer
             _, (one,), (step,), _ = proposer._open_requests[id(request)]
             is_current = proposer._rounds.get(one.place) is one and one.step is step
             return is_current and request.ballots == [one.ballot]
         return isinstance(request, TransferRegisters)
+
+
+class BulkNode(Node):
+    has_bulk_rounds = True
 
 
 def is_refusal(reply: Any) -> bool:
@@ -288,7 +331,7 @@ def unpacked(given: bytes) -> Node:
     return node
 
 
-ATOMS = frozenset({type(None), bytes, int, str, bool})
+ATOMS = frozenset({type(None), bytes, int, str, bool, range})
 ELSEWHERE = Acceptor, Registers, GarbageCollector, Ring, Placement
 """What is compared by itself, or does not change."""
 
@@ -298,7 +341,7 @@ def frozen(one: Any) -> Any:
     kind = type(one)
     if kind in ATOMS:
         return one
-    if kind is dict:
+    if isinstance(one, dict):
         return frozenset([(frozen(key), frozen(value)) for key, value in one.items()])
     if isinstance(one, (list, tuple, deque)):
         return tuple([each if type(each) in ATOMS else frozen(each) for each in one])
@@ -339,6 +382,8 @@ class State(NamedTuple):
     """The event that a client reads there."""
     shown: int
     """The number of the value that the read will show, or more if that cannot end any more."""
+    vote: tuple[bytes, bytes, int]
+    """The acceptor ids, the accepted ballot, and the number of the accepted value."""
 
 
 class Known(NamedTuple):
@@ -422,7 +467,7 @@ class Search:
         for which, value in ends:
             if which == WRITE:
                 told = told if value is ... else len(self.values) - 1
-            elif value is not ... and self.number(value) < least:
+            elif which == READ and value is not ... and self.number(value) < least:
                 raise Wrong(f"{value!r} was shown")
             is_over |= which == READ
         count = 1 if is_over else self.orders(nodes, net, told, least)
@@ -464,7 +509,10 @@ class Search:
             epoch = node.placement.ring.epoch_of(0)
             least = len(self.values) if shown == () else self.number(shown)
             around = frozenset(node.calls), due, node.head, epoch, read, least
-            self.states.append(State(packed(node), *around))
+            _, accepted, content = node.owner.acceptor.register(0, b"k")
+            ids = node.owner.acceptor.meta(0).acceptor_ids
+            vote = ids, accepted, self.number(decode_content(content).value)
+            self.states.append(State(packed(node), *around, vote))
         return self._numbers[key]
 
     def event(self, target: int, what: str, *args: Any) -> int:
@@ -478,6 +526,30 @@ class Search:
                 epoch = known_owners if isinstance(message, RecoverRegisters) else None
             self.events.append(Known((target, what, *args), call, epoch))
         return self._numbers[key]
+
+
+class MajoritySearch(Search):
+    """Checks in every state that no majority's latest value is older than an acknowledged one."""
+
+    def run(self, nodes: list[Node], *events: Event) -> int:
+        self.checked: set[tuple[tuple[int, ...], int]] = set()
+        count = super().run(nodes, *events)
+        assert any(told > self.told for _, told in self.checked), "the write never succeeded"
+        assert any(isinstance(part, Accept) for one in self.events for part in one.event)
+        return count
+
+    def orders(self, nodes: tuple[int, ...], net: tuple[int, ...], told: int, least: int) -> int:
+        if (nodes, told) not in self.checked:
+            self.checked.add((nodes, told))
+            voters = [self.states[node] for node in nodes if self.states[node].head]
+            for one, other in combinations(voters, 2):
+                if one.head[0] == other.head[0] or one.vote[0] != other.vote[0]:
+                    continue
+                if one.vote[1] == other.vote[1] and one.vote != other.vote:
+                    raise Wrong("two values were accepted under one ballot")
+                if max(one.vote, other.vote)[2] < told:
+                    raise Wrong("a majority has lost an acknowledged write")
+        return super().orders(nodes, net, told, least)
 
 
 # ---- the cases
@@ -574,3 +646,90 @@ def test_disabling_a_safety_rule_makes_some_event_order_inconsistent(
     BREAKS[rule](monkeypatch)
     with pytest.raises(Wrong):
         case()
+
+
+# ---- the cases with bulk rounds
+
+OLD = 0, "operate", FIRST, Kind.PUT, b"old"  # leaves node 0 with a prepared ballot
+
+
+def four_with_bulk_rounds(*events: Event) -> list[Node]:
+    """Create four nodes whose owners have reserved ballots, and run these events to their end."""
+    nodes: list[Node] = [BulkNode(number) for number in range(4)]
+    for event in ((0, "put", FIRST, b"v", 0, None, b"other"), *events):
+        settle(nodes, event)
+    return nodes
+
+
+def rivals(writer: int, rival: int, counter: int, *faults: Event) -> int:
+    """Search the case of a put, and a conditional put that may only take effect before it.
+
+    Node 0 has a prepared ballot. Conditional ballots count from 20, and the rival's from `counter`.
+    """
+    writes = (writer, "put", WRITE, b"x", 20), (rival, "put", RIVAL, b"y", counter, 1)
+    return MajoritySearch([b"old", b"y", b"x"]).run(four_with_bulk_rounds(OLD), *writes, *faults)
+
+
+def new_key(*faults: Event) -> int:
+    """Search the case in which node 0 writes a new key under a conditional ballot."""
+    write = 0, "put", WRITE, b"x", 20
+    return MajoritySearch([None, b"x"]).run(four_with_bulk_rounds(), write, *faults)
+
+
+def removed_key() -> int:
+    """Search the case in which a key is written while its tombstone is being removed.
+
+    One owner also receives a long-delayed accept request for the deleted value.
+    """
+    nodes = four_with_bulk_rounds((0, "operate", FIRST, Kind.PUT, b"1st"))
+    late = settle(nodes, (0, "put", FIRST, b"old", 0), heard=(0, 1))
+    settle(nodes, (0, "operate", WRITE, Kind.DELETE))
+    forget = settle(nodes, (0, "tick"))
+    assert len(late) == 1 and len(forget) == 2
+    events = (1, "put", WRITE, b"x", 20), (2, "lose_power"), *late, *forget
+    return MajoritySearch([b"old", None, b"x"], told=1).run(nodes, *events)
+
+
+BULK_CASES: dict[str, Callable[[], int]] = {
+    "higher rival": partial(rivals, 1, 2, 30),
+    "lower rival": partial(rivals, 1, 2, 10),
+    "prepared rival": partial(rivals, 1, 0, 0),
+    "prepared write, and the rival loses power": partial(rivals, 0, 1, 30, (1, "lose_power")),
+    "higher rival loses power": partial(rivals, 1, 2, 30, (2, "lose_power")),
+    "write is retried": partial(rivals, 0, 1, 30, (0, "wake")),
+    "all lose power": partial(new_key, *[(number, "lose_power") for number in range(3)]),
+    "transfer": partial(new_key, (0, "give")),
+    "lost disk": partial(new_key, (1, "lose_disk")),
+    "replaced proposer": partial(new_key, (SPARE, "replace", 0)),
+    "removed key": removed_key,
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("case", BULK_CASES)
+def test_no_event_order_of_bulk_rounds_loses_an_acknowledged_write(case: str) -> None:
+    assert BULK_CASES[case]() > 5000
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("case", "rule"),
+    [
+        ("higher rival", "a base below the accepted ballot is refused"),
+        ("higher rival", "the proposer promises a conditional ballot"),
+        ("higher rival", "the proposer is not the first to accept a conditional ballot"),
+        ("higher rival", "no ballot below a promise is accepted"),
+        ("prepared rival", "a prepared ballot below a promise is refused"),
+        ("all lose power", "the reply waits for the fsync"),
+        ("all lose power", "a round needs a majority"),
+        ("transfer", "an owner that may not vote refuses"),
+        ("lost disk", "an owner with other acceptor ids refuses"),
+        ("removed key", "the GC watermark keeps the promise of a removed key"),
+    ],
+)
+def test_disabling_a_rule_makes_some_event_order_of_bulk_rounds_lose_a_write(
+    case: str, rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (BREAKS | BULK_BREAKS)[rule](monkeypatch)
+    with pytest.raises(Wrong):
+        BULK_CASES[case]()

@@ -17,7 +17,7 @@ from dynamo_ray.core.messages.paxos import (
 )
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.breaks import BREAKS
-from tests.core.exact.stage import Stage, is_accept, is_last_page
+from tests.core.exact.stage import BulkStage, Stage, is_accept, is_last_page
 from tests.core.exact.world import World
 
 SCENARIOS: dict[str, Any] = {}
@@ -323,6 +323,7 @@ def back_from_the_dead(s: Stage) -> None:
 
 @scenario("the GC watermark keeps the promise of a removed key")
 def late_accept_of_the_dead(s: Stage) -> None:
+    s.put(0, b"prepares the next ballot")
     s.holds = lambda source, target, message: target is s.nodes[2] and is_accept(0, 0, message)
     s.put(0, b"old")
     s.holds = lambda *_: False
@@ -366,11 +367,28 @@ def lease_after_another(s: Stage) -> None:
     s.get(0)
 
 
-def violation_of(rule: str, patch: pytest.MonkeyPatch) -> str:
+@scenario("a write that was proposed is refused only under a higher accepted ballot")
+def expired_only_at_the_proposer(s: Stage) -> None:
+    s.do(0, Kind.PUT, b"lease", ttl_ms=20)
+    s.go(25)
+    s.lose_power(1, 2)  # they refuse the prepared ballot, and time the lease from zero
+    s.slow_disks = {0}
+    assert s.put(0, b"x", 0) is Outcome.REFUSED
+    s.slow_disks = set()
+    s.nodes[0].sync(s.nodes[0].log[-1].position)
+    s.only(0, 1)
+    s.get(0)
+
+
+# These expose their bug only if a key's first write has a prepare, which a bulk round skips.
+NEED_A_PREPARE = late_accept, two_under_one_ballot, seen_and_gone, lease_after_another
+
+
+def violation_of(rule: str, patch: pytest.MonkeyPatch, cluster: type[Stage] = Stage) -> str:
     """Run the scenario for `rule`, and return the violation found, or "" if there is none."""
     patch.setattr(content, "ID_RETENTION_MS", ID_RETENTION_MS)
     patch.setattr(gc, "ID_RETENTION_MS", ID_RETENTION_MS)
-    stage = Stage()
+    stage = cluster()
     SCENARIOS[rule](stage)
     return stage.judged()
 
@@ -380,8 +398,11 @@ def test_scenario_is_linearizable_unless_its_safety_rule_is_disabled(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert violation_of(rule, monkeypatch) == ""
+    assert violation_of(rule, monkeypatch, BulkStage) == ""
     BREAKS[rule](monkeypatch)
     assert "no order explains" in violation_of(rule, monkeypatch)
+    if SCENARIOS[rule] not in NEED_A_PREPARE:
+        assert "no order explains" in violation_of(rule, monkeypatch, BulkStage)
 
 
 def ends_of(stage: Stage, by: int, ttl_ms: int) -> list[Any]:

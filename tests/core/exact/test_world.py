@@ -18,7 +18,7 @@ SEEDS = 50
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("n", "part"),
-    [(n, i) for n, times in ((3, 6), (5, 2), (2, 1), (1, 1)) for i in range(times)],
+    [(n, i) for n, times in ((3, 6), (5, 2), (4, 1), (2, 1), (1, 1)) for i in range(times)],
 )
 def test_random_paxos_simulations_terminate_with_linearizable_histories(
     n: int, part: int, seeds: range
@@ -33,6 +33,7 @@ def test_random_paxos_simulations_terminate_with_linearizable_histories(
     assert count["undecided"] == 0
     assert count["answered"] > 5 * count["unanswered"] > 0
     assert count["committed"] > 0
+    assert n == 1 or count["accepts of several keys" if n == 3 else "accepts of one key"] > 0
 
 
 def test_same_seed_gives_the_same_run() -> None:

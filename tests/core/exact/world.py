@@ -32,7 +32,13 @@ from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send, Wake
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegisters, Vote, Voted
+from dynamo_ray.core.messages.paxos import (
+    Accept,
+    RegistersTransferred,
+    TransferRegisters,
+    Vote,
+    Voted,
+)
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history
@@ -95,7 +101,7 @@ class Node(Process):
         self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
         self.is_new, self.owner.compactor.is_enabled = False, True
-        self.owner.proposer.is_enabled = world.has_bulk_rounds
+        self.owner.proposer.is_enabled = world.has_bulk_rounds()
         self.owner.on_incarnation(world.unique(8))
         self.later(rng.uniform(1, TICK_MS), self.tick)
 
@@ -349,13 +355,13 @@ class Move:
 
 
 class Client(Process):
-    """A client that runs random operations in sequence and contacts owners like a coordinator."""
+    """A client that sends random requests in sequence and contacts owners like a coordinator."""
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, f"c{number}")
         self.number, self.placement = number, world.founded
         self.left, self.clock = world.operations, IdGenerator(b"c%04d" % number)
-        self.begun: list[bytes] = []
+        self.first_owner = world.rng.choice([0, 0, number])  # so that some proposers compete
         self.skew = world.rng.choice([0, 0, 0, -300, 300])
         self.seen: dict[bytes, int] = {}
         self.is_done, self.missed = False, 0
@@ -364,71 +370,99 @@ class Client(Process):
     def learn(self, view: View) -> None:
         self.placement = self.placement.learn(view)
 
+    @property
+    def wall_ms(self) -> int:
+        return self.world.wall_ms + self.skew
+
     def next(self) -> None:
-        """Start the next random operation, or finish if none is left."""
-        world, rng = self.world, self.world.rng
+        """Send the next random operations, in one request for each set of owners, or finish."""
         if not self.left:
             self.is_done = True
             return
         self.left -= 1
+        self.open = self.world.rng.randint(1, self.world.max_batch)
+        by_epoch: dict[bytes, list[ClientOperation]] = {}
+        for one in [ClientOperation(self) for _ in range(self.open)]:
+            by_epoch.setdefault(self.placement.ring.epoch_of(one.partition), []).append(one)
+        for batch in by_epoch.values():
+            self.send(batch)
+
+    def send(self, batch: list[ClientOperation]) -> None:
+        """Send operations to the next running owner. Each of them handles its own result."""
+        world, first = self.world, batch[0]
+        owners = self.placement.ring.owners(first.partition)
+        up = [owner for owner in owners if world.node(owner).is_up] or owners
+        owner = up[(self.first_owner + first.tries) % len(up)]
+        rows = [(one.row[0], one.partition, *one.row[1:], one.id) for one in batch]
+        request = Operate(*map(list, zip(*rows, strict=True)), self.clock.settled_ms, first.is_open)
+
+        def on_reply(node: bytes, request: Operate, reply: Any) -> None:
+            for at, one in enumerate(batch):
+                one.on_reply(at, reply)
+
+        left_ms = first.until - world.now
+        world.ask(self, owner, request, on_reply, min(left_ms, world.patience), left_ms)
+
+    def on_finished(self, is_answered: bool) -> None:
+        """Count a finished operation. After the last open one, schedule the next request."""
+        self.world.count["answered" if is_answered else "unanswered"] += 1
+        self.missed = 0 if is_answered else self.missed + 1
+        if self.missed == 3:
+            self.left = 0
+        self.open -= 1
+        if not self.open:
+            self.later(self.world.rng.choice(self.world.pauses_ms), self.next)
+
+
+class ClientOperation:
+    """One random operation of a client, which is retried alone until its deadline."""
+
+    def __init__(self, client: Client) -> None:
+        self.client, world, rng = client, client.world, client.world.rng
         key = rng.choice(world.keys)
         kind = rng.choices([Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD], world.weights)[0]
         value = b"%d" % world.number() if kind is Kind.PUT else b"1" if kind is Kind.ADD else None
         condition = None
         if kind in (Kind.PUT, Kind.DELETE) and rng.random() < 0.7:
-            condition = 0 if rng.random() < 0.4 else self.seen.get(key, 0)
+            condition = 0 if rng.random() < 0.4 else client.seen.get(key, 0)
         ttl = rng.choice([100, 600]) if kind is Kind.PUT and world.has_ttls else 0
         if rng.random() < 0.7:
             ttl = 0
         self.row = key, kind, value, condition, ttl
-        self.operation = [world.now, None, NoResult.UNKNOWN, None, None]
-        world.history[key].append((self, self.row, self.operation))
+        self.partition = partition_of(key, client.placement.ring.partitions)
+        self.record = [world.now, None, NoResult.UNKNOWN, None, None]
+        world.history[key].append((client, self.row, self.record))
+        self.begun: list[bytes] = []
         self.id = self.new_id() if kind is not Kind.GET else b""
         self.until, self.tries, self.is_open = world.now + TIMEOUT_MS, 0, False
-        self.attempt()
-
-    @property
-    def wall_ms(self) -> int:
-        return self.world.wall_ms + self.skew
 
     def new_id(self) -> bytes:
-        """Mark the previous operation as finished, and return a new operation id."""
-        self.clock.end(self.begun)
-        self.begun = self.clock.begin(self.wall_ms, 1)
+        """Mark the operation's previous id as finished, and return a new one."""
+        self.client.clock.end(self.begun)
+        self.begun = self.client.clock.begin(self.client.wall_ms, 1)
         return self.begun[0]
 
-    def attempt(self) -> None:
-        """Send the operation to the next running owner, or give up at the deadline."""
-        world = self.world
-        left_ms = self.until - world.now
-        if left_ms < 5:
-            self.end(NoResult.UNKNOWN if self.is_open else NoResult.NOT_DONE)
-            return
-        key, kind, value, condition, ttl = self.row
-        partition = partition_of(key, self.placement.ring.partitions)
-        owners = self.placement.ring.owners(partition)
-        up = [owner for owner in owners if world.node(owner).is_up] or owners
-        owner = up[self.tries % len(up)]
+    def retry(self) -> None:
         self.tries += 1
-        again = self.is_open
-        asked = [key], [partition], [kind], [value], [condition], [ttl], [self.id]
-        self.sent = Operate(*asked, self.clock.settled_ms, again)
-        world.ask(self, owner, self.sent, self.on_reply, min(left_ms, world.patience), left_ms)
+        if self.until - self.client.world.now < 5:
+            self.end(NoResult.UNKNOWN if self.is_open else NoResult.NOT_DONE)
+        else:
+            self.client.send([self])
 
-    def on_reply(self, node: bytes, request: Operate, reply: Any) -> None:
-        """Handle an owner's reply by finishing or retrying the operation."""
-        world = self.world
+    def on_reply(self, at: int, reply: Any) -> None:
+        """Finish or retry the operation, which had the index `at` in its request."""
+        client, world = self.client, self.client.world
         if reply is None:
-            self.is_open = self.is_open or bool(self.id)
-            self.attempt()
+            self.is_open = bool(self.id)
+            self.retry()
             return
-        if isinstance(reply, Refused):
-            self.later(world.rng.uniform(1, 30), self.attempt)
-            return
-        assert isinstance(reply, ExactDone)
-        self.clock.learn(reply.clock, self.wall_ms)
-        if reply.failures:
-            code = reply.failures[0].code
+        if isinstance(reply, ExactDone):
+            client.clock.learn(reply.clock, client.wall_ms)
+            code = {row: code for row, code, *_ in reply.failures}.get(at)
+            if code is None:
+                client.seen[self.row[0]] = reply.versions[at]
+                self.end(Outcome(reply.outcomes[at]), reply.versions[at], reply.values[at])
+                return
             if code == Code.EXPIRED:
                 if self.is_open:
                     self.end(NoResult.UNKNOWN)
@@ -437,24 +471,15 @@ class Client(Process):
                 self.id = self.new_id()
             elif code == Code.UNKNOWN:
                 self.is_open = bool(self.id)
-            self.later(world.rng.uniform(1, 30), self.attempt)
-            return
-        end = Outcome(reply.outcomes[0])
-        if end is not Outcome.DONE and self.is_open and not request.again:
-            self.attempt()
-            return
-        self.seen[self.row[0]] = reply.versions[0]
-        self.end(end, reply.versions[0], reply.values[0])
+        client.later(world.rng.uniform(1, 30), self.retry)
 
     def end(self, end: Any, version: int | None = None, shown: bytes | None = None) -> None:
-        """Record the operation's outcome in the history, and schedule the next operation."""
-        self.operation[1:] = [self.world.now, end, version, shown]
-        self.world.note(f"{self.name} {format_operation(self.row)}: {end} {version} {shown}")
-        self.world.count["unanswered" if isinstance(end, NoResult) else "answered"] += 1
-        self.missed = self.missed + 1 if isinstance(end, NoResult) else 0
-        if self.missed == 3:
-            self.left = 0
-        self.later(self.world.rng.choice(self.world.pauses_ms), self.next)
+        """Record the operation's outcome in the history."""
+        client = self.client
+        self.record[1:] = [client.world.now, end, version, shown]
+        client.world.note(f"{client.name} {format_operation(self.row)}: {end} {version} {shown}")
+        client.clock.end(self.begun)
+        client.on_finished(not isinstance(end, NoResult))
 
 
 def format_operation(row: Any) -> str:
@@ -469,13 +494,13 @@ class World:
     """One random run: virtual time, the network, nodes, clients and faults."""
 
     weights = 3, 4, 1.5, 3  # of gets, puts, deletes and additions
-    has_bulk_rounds = True
     pauses_ms = 0, 1, 20, 100  # between a client's operations
 
     def __init__(
         self, seed: int, n: int = 3, tells: bool = False, kinds: Any = None, faults: int = 12
     ) -> None:
         self.rng = rng = random.Random(seed)
+        self.seed, self.max_batch = seed, (1, 2, 4)[seed % 3]
         self.now, self.events, self.last = 0.0, list[Any](), 0
         self.event_log = list[str]() if tells else None
         self.count: Counter[str] = Counter()
@@ -516,6 +541,10 @@ class World:
             self.schedule(rng.uniform(5, self.ends_at), None, 0, what, ())
 
     # ---- helpers
+
+    def has_bulk_rounds(self) -> bool:
+        """Decide whether a starting node proposes bulk rounds. By seed, all, none or some do."""
+        return self.rng.random() < 0.5 if self.seed % 4 == 3 else self.seed % 4 < 2
 
     def node(self, node: bytes) -> Node:
         return self.nodes[int(node[4:])]
@@ -582,6 +611,8 @@ class World:
         left: float = 0,
     ) -> None:
         """Send a request, and call `then` with its answer, or with None after `wait` ms."""
+        if isinstance(message, Accept):
+            self.count["accepts of several keys" if message.keys[1:] else "accepts of one key"] += 1
         call = self.number()
         calls = source.__dict__.setdefault("calls", {})
         calls[call] = node, message, then
@@ -650,12 +681,20 @@ class World:
             self.count["lost"] += lacking == "lost"
             return self.judged() or lacking.removeprefix("lost")
         for client in self.clients:
-            client.left, client.is_done = 2, False
+            # One proposer only: skews above the ids' retention can make a contended write unknown.
+            client.left, client.is_done, client.first_owner = 2, False, 0
             client.later(1, client.next)
-        begun = self.now
+        begun, had_equal_ids = self.now, self.has_equal_acceptor_ids()
         self.schedule(1, None, 0, self.end_phase, ())
         self.go_on()
+        if not had_equal_ids and self.lacking() == "lost":
+            self.count["lost"] += 1  # owners have only now learned that their ids were replaced
+            return self.judged()
         return self.judged() or self.unanswered(begun)
+
+    def has_equal_acceptor_ids(self) -> bool:
+        voting = {one for n in self.nodes if n.is_up for one in n.owner.acceptor.voting.items()}
+        return len(voting) == len(dict(voting))
 
     def end_phase(self) -> None:
         """End the current phase as soon as all clients are done."""
@@ -912,6 +951,12 @@ def brief(message: Any) -> str:
         rows = [
             f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {ids(under)}"
             for key, b, c, under in asked
+        ]
+    elif isinstance(message, Accept):
+        sent = zip(message.keys, message.ballots, message.contents, message.bases, strict=True)
+        rows = [
+            f"{key.decode()} {ballot(b)} {c[:1] + c[-3:]} {'' if base is None else ballot(base)}"
+            for key, b, c, base in sent
         ]
     elif isinstance(message, Voted):
         told = zip(

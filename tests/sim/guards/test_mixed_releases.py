@@ -6,15 +6,22 @@ upgraded, rolled back, and upgraded again together with all others.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from dynamo_ray.core.membership.levels import Level, Levels
 from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.messages.paxos import Accept, Vote
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
+from dynamo_ray.sim.faults import releases
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import Run
+from tests.core.exact.breaks import around
+from tests.sim.test_compaction import CACHE, play
 from tests.support.guards import MS, Guard, Patch
 
 MIXED = Plan(
@@ -110,3 +117,50 @@ def test_simulated_upgrade_fails_if_a_safeguard_is_removed_and_passes_with_it(
     guard: Guard, first_seed
 ) -> None:
     guard.check(first_seed)
+
+
+@pytest.mark.extended
+def test_node_without_bulk_rounds_keeps_voting_and_gets_no_accept_also_after_a_rollback(
+    monkeypatch: Patch,
+) -> None:
+    received: set[int] = set()
+
+    def record(refusal, level, kind, fields):
+        received.add(kind)
+        return refusal(level, kind, fields)
+
+    def install(level: Level, *hosts) -> None:
+        run.cluster.installed = level
+        for host in hosts:
+            host.stop()
+            host.start()
+            run.world.run(3)
+
+    async def count(exact) -> list[int]:
+        return [await exact.add(b"%d" % key, 1) for _ in range(3) for key in range(4)]
+
+    def paxos_requests(total: int) -> set[int]:
+        """Add to some counters while every write needs the last node's vote."""
+        first.stop()
+        run.world.run(3)
+        received.clear()
+        assert play(run, count)[-4:] == [total] * 4
+        run.cluster.installed = Level.BULK_ROUNDS
+        first.start()
+        run.world.run(3)
+        return received & {Accept.KIND, Vote.KIND}
+
+    around(monkeypatch, releases, "refusal", record)
+    with Run(1, replace(CACHE, partitions=8, release=Level.CUTOFFS), ()) as run:
+        run.begin()
+        first, second, last = run.cluster.nodes
+        install(Level.BULK_ROUNDS, first, second)
+        assert paxos_requests(3) == {Vote.KIND}
+        install(Level.BULK_ROUNDS, last)
+        assert Accept.KIND in paxos_requests(6)
+        install(Level.CUTOFFS, last)
+        assert paxos_requests(9) == {Vote.KIND}
+        # A proposer that has not yet heard of the rollback is refused, and retries with a Vote.
+        monkeypatch.setattr(NodeFeatureNegotiation, "nodes_support", lambda *_: True)
+        install(Level.BULK_ROUNDS, second)
+        assert paxos_requests(12) == {Accept.KIND, Vote.KIND}
