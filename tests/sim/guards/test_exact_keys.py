@@ -23,6 +23,7 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
+from tests.core.exact.breaks import BULK_BREAKS
 from tests.support.guards import MS, Guard, Patch, Roles
 
 HOT = Plan(
@@ -34,7 +35,8 @@ HOT = Plan(
     suspect_s=0.3,
     exact_clients=3,
 )
-SLOW = replace(HOT, link_quality=LinkQuality(slow_share=0.3, slow_us=400 * MS), operations=25)
+IN_PYTHON = replace(HOT, native=False)  # for rules that the C code implements too
+SLOW = replace(IN_PYTHON, link_quality=LinkQuality(slow_share=0.3, slow_us=400 * MS), operations=25)
 
 
 def one_is_enough(patch: Patch) -> None:
@@ -53,10 +55,12 @@ def promises_are_not_kept(patch: Patch) -> None:
             del self.register
 
     patch.setattr(Acceptor, "_vote", accepts_all)
+    BULK_BREAKS["no ballot below a promise is accepted"](patch)
 
 
 def votes_do_not_wait(patch: Patch) -> None:
     patch.setattr(Registers, "reply", lambda self, to, message, shown: [Reply(to, message)])
+    BULK_BREAKS["the reply waits for the fsync"](patch)
 
 
 def operation_ids_forgotten(patch: Patch) -> None:
@@ -86,7 +90,8 @@ def both_owners_that_voted_lose_power(roles: Roles) -> list[Fault]:
     """Cut the power of two owners just as one gets the other's vote, while the third is cut off."""
     first, second, third = roles[:3]
     return [Fault("split", third, at_us=10 * MS, for_us=800 * MS)] + [
-        Fault("power", role, for_us=20 * MS, after=(first, "Voted", count))
+        Fault("power", role, for_us=20 * MS, after=(first, reply, count))
+        for reply in ("Voted", "Accepted")
         for count in (3, 9, 15, 21)
         for role in (second, first)
     ]
@@ -118,6 +123,14 @@ GUARDS = (
         ("linearizable",),
     ),
     Guard(
+        "checked-base",
+        "an owner refuses a write that was computed from an outdated register",
+        BULK_BREAKS["a base below the accepted ballot is refused"],
+        replace(SLOW, exact_keys=3),
+        first_owner_is_paused_three_times,
+        ("linearizable",),
+    ),
+    Guard(
         "agreed-reads",
         "a quorum read needs equal replies from a majority",
         first_reading_is_trusted,
@@ -134,7 +147,7 @@ GUARDS = (
         "fsynced-votes",
         "an owner fsyncs a vote before sending it",
         votes_do_not_wait,
-        replace(HOT, sync_us=20 * MS, operations=30),
+        replace(IN_PYTHON, sync_us=20 * MS, operations=30),
         both_owners_that_voted_lose_power,
         ("linearizable",),
     ),
@@ -142,7 +155,7 @@ GUARDS = (
         "known-outcomes",
         "a retried operation is recognised by its id",
         operation_ids_forgotten,
-        HOT,
+        IN_PYTHON,
         coordinators_crash,
         ("linearizable",),
     ),
