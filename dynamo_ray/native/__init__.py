@@ -129,7 +129,7 @@ class CompiledNode:
         self.end = self._compiled.end
         # Record latencies, given the reply frames sent and the seconds since their requests.
         self.record_latency = self._compiled.record_latency
-        # Return the latencies of mints, merges and fetches, each as the data of a Histogram.
+        # Return the latencies of each kind of request, as the data of a Histogram.
         self.latencies = self._compiled.latencies
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:

@@ -7,8 +7,13 @@
 extern struct Names {
     PyObject *open_now, *open_calls, *send_now, *send_soon, *abort; /* of a Connection */
     PyObject *create_future, *set_result, *done;                    /* of asyncio */
-    PyObject *deadline, *_chosen; /* of a request's handle, and of a get's result */
-    PyObject *get;                /* of a map */
+    PyObject *deadline, *_chosen;              /* of a request's handle, and of a get's result */
+    PyObject *get;                             /* of a map */
+    PyObject *inline_, *_waiting, *_max_frame; /* more of a Connection */
+    PyObject *to, *node, *message, *request, *position, *partitions, *keys,
+        *states;              /* of effects */
+    PyObject *start, *result; /* of a SyncThread */
+    PyObject *operate, *vote; /* labels of metrics */
 } names;
 
 /* Merkle tree hashing for core/replica/forest.py. The docstrings are in module.c. */

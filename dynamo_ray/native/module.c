@@ -37,7 +37,11 @@ static bool intern_names(void) {
 #define INTERN(name) (names.name = PyUnicode_InternFromString(#name))
     return INTERN(open_now) && INTERN(open_calls) && INTERN(send_now) && INTERN(send_soon) &&
            INTERN(abort) && INTERN(create_future) && INTERN(set_result) && INTERN(done) &&
-           INTERN(deadline) && INTERN(_chosen) && INTERN(get);
+           INTERN(deadline) && INTERN(_chosen) && INTERN(get) && INTERN(_waiting) &&
+           INTERN(_max_frame) && INTERN(to) && INTERN(node) && INTERN(message) && INTERN(request) &&
+           INTERN(position) && INTERN(partitions) && INTERN(keys) && INTERN(states) &&
+           INTERN(start) && INTERN(result) && INTERN(operate) && INTERN(vote) &&
+           (names.inline_ = PyUnicode_InternFromString("inline"));
 }
 
 /* Returns whether this build evaluates the argument of assert(). */

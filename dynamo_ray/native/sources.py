@@ -14,7 +14,7 @@ from struct import Struct, calcsize
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content
-from dynamo_ray.core.messages import exact, messages, read_replies
+from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
 from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, expiry, mint, version
 
@@ -78,6 +78,12 @@ def formats_header() -> str:
 
 def _for_exact_writes() -> dict[str, float]:
     return {
+        **_kinds(paxos, "Accept Accepted"),
+        "OPERATE_FIELDS": len(exact.Operate.__match_args__),
+        "OPERATE_PARTITIONS": exact.Operate.__match_args__.index("partitions"),
+        "ACCEPT_FIELDS": len(paxos.Accept.__match_args__),
+        "ACCEPT_PARTITIONS": paxos.Accept.__match_args__.index("partitions"),
+        "ACCEPTED_FIELDS": len(paxos.Accepted.__match_args__),
         **_offsets(content.ENTRY, "ENTRY_{}_AT", "_ BEFORE OUTCOME VERSION SUM"),
         "CONTENT_HAS_VALUE": content.HAS_VALUE,
         "CONTENT_NO_MARGIN": content.NO_MARGIN,

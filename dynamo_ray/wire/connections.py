@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dynamo_ray.process import runtime
@@ -196,6 +197,16 @@ class Connection(LendableConnection):
         self._waiting[call] = (on_reply, on_failure)
         if calls.limit(call, self._clock() + timeout_s):
             self._set_timer(timeout_s)
+
+    @property
+    def last_call(self) -> int:
+        return self._calls.last
+
+    def limit_calls(self, after: int, timeout_s: float) -> None:
+        """Give a timeout to the unanswered calls that C code has registered since call `after`."""
+        for call in takewhile(after.__lt__, reversed(self._waiting)):
+            if self._calls.limit(call, self._clock() + timeout_s):
+                self._set_timer(timeout_s)
 
     def copy_clock_reading(self, other: Connection) -> None:
         self.remote_ms, self.heard_at = other.remote_ms, other.heard_at

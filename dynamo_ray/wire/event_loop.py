@@ -67,6 +67,11 @@ class InlineLoop(asyncio.SelectorEventLoop):
         self._connections[transport.get_extra_info("socket").fileno()] = inline
         return inline
 
+    def signal_inline(self, fd: int) -> InlineConnection:
+        """Offer a thread's signals on `fd` to the C code, before the reader of `fd` gets them."""
+        inline = self._connections[fd] = self._wrap(self.inline_server, None)
+        return inline
+
     def local_inline(self, connection: object) -> InlineConnection:
         """Wrap a client's in-memory connection to its embedded coordinator for the C fast path."""
         return self._wrap(self.inline_server, connection)

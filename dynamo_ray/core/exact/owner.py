@@ -92,7 +92,7 @@ class ExactOwner:
             self.compactor.on_ring(placement.ring)
             self._recovery.on_ring(placement.ring)
             out += self.proposer.on_ring(placement.ring, placement.owned(self._me))
-        return self._route_local(out)
+        return self.route_local(out)
 
     @property
     def tracked_keys(self) -> int:
@@ -121,13 +121,7 @@ class ExactOwner:
         if isinstance(message, FetchExact):
             return [*self.acceptor.on_fetch(to, message, now_ms, self._batch_bytes)]
         if isinstance(message, Operate):
-            if self.proposer.in_flight >= self._max_in_flight:
-                return [Reply(to, TOO_MANY_OPERATIONS)]
-            self._gc.on_operations(len(message.keys))
-            refused = {} if no_room is None else self._refused_rows(message, no_room)
-            return self._route_local(
-                self.proposer.on_operate(to, message, expires_ms, now_ms, refused)
-            )
+            return self.route_local(self.on_operate(to, message, expires_ms, now_ms, no_room))
         if no_room is None and isinstance(message, Accept):  # its rules check it, at less cost
             return self.proposer.on_accept(to, message, now_ms)
         if not is_valid_request(message):
@@ -137,7 +131,22 @@ class ExactOwner:
             rows = zip(message.partitions, message.keys, values, strict=True)
             if any(self._grows(*row) for row in rows):
                 return [Reply(to, no_room)]
-        return self._route_local(self._perform(to, message, now_ms))
+        return self.route_local(self._perform(to, message, now_ms))
+
+    def on_operate(
+        self,
+        to: ReplyTo,
+        message: Operate,
+        expires_ms: int,
+        now_ms: int,
+        no_room: Refused | None = None,
+    ) -> list[Effect]:
+        """Begin clients' operations. The effects include this node's messages to itself."""
+        if self.proposer.in_flight >= self._max_in_flight:
+            return [Reply(to, TOO_MANY_OPERATIONS)]
+        self._gc.on_operations(len(message.keys))
+        refused = {} if no_room is None else self._refused_rows(message, no_room)
+        return self.proposer.on_operate(to, message, expires_ms, now_ms, refused)
 
     def _refused_rows(self, message: Operate, no_room: Refused) -> dict[int, Refused]:
         values = zip(message.partitions, message.keys, message.values, strict=True)
@@ -153,7 +162,7 @@ class ExactOwner:
         if not is_valid_page(page.registers, page.meta):
             return [Reply(to, CORRUPT)]
         effects = on_transfer_registers(self.acceptor, to, page, slot, generation, self._copies)
-        return self._route_local(effects)
+        return self.route_local(effects)
 
     def has_sent(self, request: NodeRequest) -> TypeGuard[AcceptorRequest]:
         return isinstance(request, AcceptorRequest)
@@ -163,12 +172,12 @@ class ExactOwner:
     ) -> list[Effect]:
         if not is_valid_reply(request, reply):
             reply = None if isinstance(request, Accept) else CORRUPT  # it may have accepted
-        return self._route_local(self._on_reply(node, request, reply, now_ms))
+        return self.route_local(self._on_reply(node, request, reply, now_ms))
 
     def on_synced(self, position: int) -> list[Effect]:
         if self._founded_at is not None and position >= self._founded_at:
             self.acceptor.founding.clear()
-        return self._route_local(self.registers.on_synced(position))
+        return self.route_local(self.registers.on_synced(position))
 
     def on_failed(self, cut_back: bool) -> list[Effect]:
         waited, touched = self.registers.on_failed(cut_back)
@@ -177,7 +186,7 @@ class ExactOwner:
         # Unless the log was truncated, a restart may still find these records, so a refusal could
         # be wrong. Other nodes get no reply instead, as if the disk were slow.
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
-        return self._route_local([Reply(one.to, ROLLED_BACK) for one in refused])
+        return self.route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self.proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
@@ -189,13 +198,13 @@ class ExactOwner:
         out += self._recovery.on_tick(now_ms, unreachable)
         out += self._spare.on_tick(self._ring, unreachable)
         out += self._gc.on_tick(now_ms, unreachable)
-        return self._route_local(out)
+        return self.route_local(out)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
         self.proposer.on_reconnected(unreachable)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        return self._route_local([*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
+        return self.route_local([*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -238,7 +247,7 @@ class ExactOwner:
         out = self._remover.on_peer(node, request, reply)
         return out + self.compactor.on_repaired(self._remover.take_repaired())
 
-    def _route_local(self, effects: Iterable[Effect]) -> list[Effect]:
+    def route_local(self, effects: Iterable[Effect]) -> list[Effect]:
         """Process the node's messages to itself, and return the remaining effects."""
         out: list[Effect] = []
         waiting = deque(effects)

@@ -87,7 +87,8 @@ _OF_NODES = (
     Family(
         "dynamo_node_fast_path_requests_total",
         COUNTER,
-        "Requests that a storage node served on the fast path. Kinds: mint, merge, fetch",
+        "Requests that a storage node served on the fast path. Kinds: mint, merge, fetch,"
+        " operate, vote",
         ("kind",),
     ),
     Family(

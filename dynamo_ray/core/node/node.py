@@ -416,6 +416,16 @@ class Node:
     def on_votes_synced(self, position: int) -> list[NodeEffect]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
 
+    @property
+    def has_exact_effects(self) -> bool:
+        """Whether effects for exact keys wait for the next event. Later votes must follow them."""
+        return bool(self._exact_out)
+
+    def on_exact_effects(self, effects: Sequence[Effect]) -> list[NodeEffect]:
+        """Continue with the effects for exact keys that the C code could not perform."""
+        assert self.exact is not None
+        return self._perform(self.exact.route_local(effects))
+
     def on_votes_failed(self, cut_back: bool) -> list[NodeEffect]:
         return self._perform(self.exact.on_failed(cut_back)) if self.exact is not None else []
 

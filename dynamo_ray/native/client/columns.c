@@ -2,8 +2,9 @@
  * results as the slower Python code in client/arguments.py and wire/frames.py. */
 #include "functions.h"
 #include "frames.h"
+#include "items.h"
 
-enum { SEED_SIZE = 16, COUNTER_SIZE = 4, MAX_DEPTH = 8 };
+enum { SEED_SIZE = 16, COUNTER_SIZE = 4 };
 
 /* This is the first pass over a caller's keys and values, which are rarely in the CPU's cache. So
  * it also prefetches what later passes read of a bytes object: its hash and first bytes. */
@@ -68,53 +69,6 @@ static PyObject *put_ids(PyObject *Py_UNUSED(module), PyObject *args) {
 }
 
 /* ---- frames */
-
-static void put_text(Buffer *out, const char *text, size_t size) {
-    if (size < 32) {
-        put_byte(out, (uint8_t)(0xA0 | size));
-    } else {
-        int tag = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
-        put_byte(out, (uint8_t)(0xD9 + tag));
-        put_number(out, size, (size_t)1 << tag);
-    }
-    append_bytes(out, (Slice){(const uint8_t *)text, size});
-}
-
-static bool put_int(Buffer *out, PyObject *number) {
-    int overflow;
-    long long value = PyLong_AsLongLongAndOverflow(number, &overflow);
-    if (overflow || value < 0) return false; /* negative numbers are never sent */
-    put_uint(out, (uint64_t)value);
-    return true;
-}
-
-/* Append `item` as msgpack. Returns false if it is of a type or size that Python must handle. */
-static bool put_item(Buffer *out, PyObject *item, int depth) {
-    if (PyBytes_CheckExact(item)) {
-        if (PyBytes_GET_SIZE(item) > UINT32_MAX) return false;
-        put_bytes(out, (const uint8_t *)PyBytes_AS_STRING(item), (size_t)PyBytes_GET_SIZE(item));
-        return true;
-    }
-    if (item == Py_None || PyBool_Check(item)) {
-        put_byte(out, item == Py_None ? 0xC0 : item == Py_True ? 0xC3 : 0xC2);
-        return true;
-    }
-    if (PyLong_CheckExact(item)) return put_int(out, item);
-    if (PyUnicode_CheckExact(item)) {
-        Py_ssize_t size;
-        const char *text = PyUnicode_AsUTF8AndSize(item, &size);
-        if (text == NULL || size > UINT32_MAX) return false;
-        put_text(out, text, (size_t)size);
-        return true;
-    }
-    if ((!PyList_CheckExact(item) && !PyTuple_CheckExact(item)) || depth == MAX_DEPTH) return false;
-    Py_ssize_t count = PySequence_Fast_GET_SIZE(item);
-    if (count > UINT32_MAX) return false;
-    put_array(out, (size_t)count);
-    for (Py_ssize_t i = 0; i < count; i++)
-        if (!put_item(out, PySequence_Fast_GET_ITEM(item, i), depth + 1)) return false;
-    return true;
-}
 
 static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
     static Buffer out; /* safe to share: no Python code runs while it is in use */

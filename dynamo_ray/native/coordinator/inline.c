@@ -292,4 +292,4 @@ static bool release(PyObject *path) {
     return succeeded(result);
 }
 
-const FastPath COORDINATOR_PATH = {&CoordinatorType, wants, acquire, receive, flush, release};
+const FastPath COORDINATOR_PATH = {&CoordinatorType, wants, acquire, receive, flush, release, NULL};

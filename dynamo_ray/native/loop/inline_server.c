@@ -159,6 +159,12 @@ Py_ssize_t serve_input(InlineConnection *conn, Slice chunk) {
     return conn->ops->receive(conn, chunk);
 }
 
+int serve_event(InlineConnection *conn) {
+    int rc = conn->ops != NULL && conn->ops->on_event != NULL ? acquire_path(conn) : 0;
+    if (rc == 1) rc = read_clocks(conn->server) ? conn->ops->on_event(conn) : -1;
+    return (rc == 1 && !conn->server->must_end) || server_end(conn->server) ? rc : -1;
+}
+
 bool server_receive(InlineConnection *conn, Slice chunk) {
     InlineServer *server = conn->server;
     int rc = is_wanted(conn, chunk) && frame_size(chunk.ptr) <= chunk.size ? borrow_conn(conn) : 0;

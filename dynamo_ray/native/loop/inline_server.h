@@ -24,11 +24,11 @@ typedef struct {
 typedef struct InlineConnection {
     PyObject_HEAD
     InlineServer *server;
-    PyObject *connection;
-    const FastPath *ops; /* NULL if Python handles all input */
-    PyObject *path;      /* the Node or Coordinator that handles the input */
-    PyObject *handler;   /* its Python side, with the methods `lend` and `take_back` */
-    Py_ssize_t index;    /* the index of a coordinator's connection to a node, else -1 */
+    PyObject *connection; /* None for the signals of a thread, which carry no input */
+    const FastPath *ops;  /* NULL if Python handles all input */
+    PyObject *path;       /* the Node or Coordinator that handles the input */
+    PyObject *handler;    /* its Python side, with the methods `lend` and `take_back` */
+    Py_ssize_t index;     /* -1 unless this member opened it; a coordinator's index of the node */
     char is_closed;
     bool is_local;  /* a caller thread's connection, which has no socket (caller_thread.h) */
     bool is_muted;  /* caller threads read the socket, and the event loop does not watch it */
@@ -55,6 +55,8 @@ struct FastPath {
     bool (*flush)(PyObject *path, InlineServer *server);
     /* Report to Python what was done. The sockets have been returned. Returns false on error. */
     bool (*release)(PyObject *path);
+    /* Handle the signal of a thread. May be NULL. Returns 1, 0 if Python must, or -1 on error. */
+    int (*on_event)(InlineConnection *conn);
 };
 
 enum { PREVIEW_BYTES = 4096 }; /* `wants` parses only messages up to this size */
@@ -103,6 +105,8 @@ bool is_wanted(InlineConnection *conn, Slice chunk);
 /* Pass a borrowed socket's input to its fast path. Returns the bytes handled, or -1 on error. */
 Py_ssize_t serve_input(InlineConnection *conn, Slice chunk);
 
+/* Pass a thread's signal to its fast path. Returns 1, 0 if Python must have it, or -1 on error. */
+int serve_event(InlineConnection *conn);
 /* Send on a borrowed socket. If bytes remain, inline serving must end. Returns false on error. */
 bool conn_send(InlineConnection *conn, Slice bytes);
 

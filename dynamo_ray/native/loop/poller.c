@@ -85,6 +85,10 @@ static bool continue_frame(InlineConnection *conn, size_t size) {
 
 /* Read from a socket. Returns 1 if done, 0 if the transport must read instead, and -1 on error. */
 static int read_conn(Poller *poller, InlineConnection *conn, int fd) {
+    if (conn->connection == Py_None) {
+        int rc = serve_event(conn);
+        return rc >= 0 ? rc : report_error(poller, Py_None) ? 0 : -1;
+    }
     const Buffer *frame = &conn->input;
     uint8_t *to = frame->size ? frame->ptr + frame->size : poller->chunk;
     size_t room = frame->size ? frame->cap - frame->size : CHUNK_BYTES;

@@ -8,9 +8,15 @@
 #include "node/node.h"
 #include "log/records.h"
 
-static bool wants(InlineConnection *Py_UNUSED(conn), Slice Py_UNUSED(payload),
-                  uint64_t Py_UNUSED(call), uint64_t kind) {
-    return kind == FETCH_EXACT || (kind >= MINT && kind <= FETCH);
+/* A connection with an index is one that this node has opened, and carries replies. */
+static bool is_for_bulk_round(const InlineConnection *conn, uint64_t kind) {
+    return conn->index >= 0 ? kind == ACCEPTED : kind == OPERATE || kind == ACCEPT;
+}
+
+static bool wants(InlineConnection *conn, Slice Py_UNUSED(payload), uint64_t Py_UNUSED(call),
+                  uint64_t kind) {
+    bool is_simple = kind == FETCH_EXACT || (kind >= MINT && kind <= FETCH);
+    return is_simple ? conn->index < 0 : is_for_bulk_round(conn, kind);
 }
 
 /* `lend` calls `begin`, and returns a Serving (core/replica/fast_path.py). */
@@ -111,6 +117,21 @@ static bool record_latencies(Node *node, const InlineServer *server, const uint6
     return true;
 }
 
+/* Handle one message, and count it if it joins the batch. Returns the same as `handle_request`. */
+static int serve_message(Node *node, InlineConnection *conn, Slice payload, uint64_t counts[3]) {
+    Reader reader = {payload.ptr, payload.ptr + payload.size, false};
+    read_array(&reader);
+    read_uint(&reader); /* the call */
+    uint64_t kind = read_uint(&reader);
+    if (is_for_bulk_round(conn, kind)) {
+        int rc = borrow_owner(&node->bulk, conn, node->epochs);
+        return rc == 1 ? serve_exact(&node->bulk, conn, payload) : rc;
+    }
+    int rc = conn->index < 0 ? handle_request(node, payload.ptr, payload.size) : 0;
+    if (rc == 1) counts[(kind == FETCH_EXACT ? FETCH : kind) - MINT]++;
+    return rc;
+}
+
 static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     Node *node = (Node *)conn->path;
     InlineServer *server = conn->server;
@@ -121,11 +142,9 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     node->now_ms = (uint64_t)(server->now * 1000);
     node->wall_ms = server->wall_ms;
     while ((payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr != NULL &&
-           (rc = handle_request(node, payload.ptr, payload.size)) == 1) {
+           (rc = serve_message(node, conn, payload, counts)) == 1)
         handled += FRAME_HEAD + payload.size;
-        counts[(node->request.kind == FETCH_EXACT ? FETCH : node->request.kind) - MINT]++;
-    }
-    if (handled == 0) return rc < 0 ? -1 : 0;
+    if (counts[0] + counts[1] + counts[2] == 0) return rc < 0 ? -1 : (Py_ssize_t)handled;
     /* Rule persist-first: no reply leaves before all that it shows is in the log. */
     if (rc >= 0) rc = change_count(node) ? log_batch(node) : node->serving.may_reply;
     if (rc != 1) {
@@ -138,6 +157,19 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     clear_results(node);
     if (is_log_due(&node->serving)) server->must_end = true;
     return ok ? (Py_ssize_t)handled : -1;
+}
+
+static int on_event(InlineConnection *conn) {
+    Node *node = (Node *)conn->path;
+    int rc = borrow_owner(&node->bulk, conn, node->epochs);
+    return rc == 1 ? on_votes_written(&node->bulk) : rc;
+}
+
+/* Votes are written here, so that those for all ready sockets share an fsync. */
+static bool flush(PyObject *path, InlineServer *server) {
+    int rc = write_votes(&((Node *)path)->bulk);
+    if (rc == 0) server->must_end = true;
+    return rc >= 0;
 }
 
 /* `take_back` calls `end`. */
@@ -161,7 +193,8 @@ static bool release(PyObject *path) {
     else undo_batch(node);                     /* the maps must not keep unlogged changes */
     assert(result == NULL || !node->in_batch); /* the state machine has learnt of every change */
     clear_node_serving(&serving);
-    return succeeded(result);
+    Py_XDECREF(result);
+    return return_owner(&node->bulk);
 }
 
 void clear_node_serving(NodeServing *serving) {
@@ -171,4 +204,4 @@ void clear_node_serving(NodeServing *serving) {
     Py_CLEAR(serving->log.terms);
 }
 
-const FastPath NODE_PATH = {&NodeType, wants, acquire, receive, NULL, release};
+const FastPath NODE_PATH = {&NodeType, wants, acquire, receive, flush, release, on_event};

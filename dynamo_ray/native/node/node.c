@@ -214,8 +214,10 @@ static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize
 }
 
 static PyObject *node_latencies(Node *node, PyObject *Py_UNUSED(unused)) {
-    return Py_BuildValue("NNN", hist_to_tuple(&node->latency[0]), hist_to_tuple(&node->latency[1]),
-                         hist_to_tuple(&node->latency[2]));
+    return Py_BuildValue("NNNNN", hist_to_tuple(&node->latency[0]),
+                         hist_to_tuple(&node->latency[1]), hist_to_tuple(&node->latency[2]),
+                         hist_to_tuple(&node->bulk.latency[0]),
+                         hist_to_tuple(&node->bulk.latency[1]));
 }
 
 /* Node(maps, FastResults, max_mint_ms, batch_bytes, siblings, sibling_bytes) */
@@ -234,6 +236,8 @@ static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
 static void node_dealloc(Node *node) {
     clear_batch(node);
     clear_node_serving(&node->serving);
+    Py_CLEAR(node->bulk.borrowed);
+    Py_CLEAR(node->bulk.log.borrowed);
     clear_exact_keys(&node->exact);
     Py_CLEAR(node->maps);
     Py_CLEAR(node->results);
@@ -263,7 +267,7 @@ static PyMethodDef node_methods[] = {
     {"record_latency", (PyCFunction)(void (*)(void))node_record_latency, METH_FASTCALL,
      "Record the given latency, in seconds, for each of the given reply frames."},
     {"latencies", (PyCFunction)node_latencies, METH_NOARGS,
-     "Return the latency histograms of mints, merges and fetches."},
+     "Return the latency histograms of mints, merges, fetches, exact operations and votes."},
     {NULL, NULL, 0, NULL},
 };
 

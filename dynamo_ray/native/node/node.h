@@ -2,6 +2,7 @@
 #pragma once
 
 #include "node/changes.h"
+#include "exact/serving.h"
 #include "frames.h"
 #include "loop/inline_server.h"
 #include "versions/merges.h"
@@ -88,6 +89,7 @@ typedef struct {
     Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
     Histogram latency[3];  /* latencies of mints, merges and fetches */
     NodeServing serving;
+    ExactServing bulk;
 } Node;
 
 extern PyTypeObject NodeType, ReadBatchType;

@@ -58,6 +58,13 @@ class ExactKeyDriver:
             self.owner.on_incarnation(incarnation)
         self._log.perform(begun)
 
+    @property
+    def may_log_directly(self) -> bool:
+        """Whether startup is over, so that votes and their fsyncs need nothing from this class."""
+        is_founded = self.owner is not None and not self.owner.acceptor.founding
+        is_open = self._has_marker and not self._registers.is_closed
+        return is_founded and is_open and not self.blocks_view_save
+
     def persist(self, record: PersistVotes) -> None:
         # Per-partition records hold no votes, so they can be logged before the marker exists.
         has_votes = any(key != META_KEY for key in record.keys)

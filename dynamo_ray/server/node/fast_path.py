@@ -41,6 +41,8 @@ class NodeFastPath:
         self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
+        self.lend_exact: Callable[[], object] = lambda: None
+        """Hands the state machine for exact keys to the C code (inline_writes.py)."""
 
     def begin(self, size: int) -> bool:
         if size < MIN_CHUNK_BYTES:
@@ -88,6 +90,9 @@ class NodeFastPath:
 
     def bind(self, inline: InlineConnection) -> None:
         inline.bind(self._compiled.path, self, -1)
+
+    def bind_replies(self, inline: InlineConnection) -> None:
+        inline.bind(self._compiled.path, self, 0)
 
     def lend(self) -> Serving:
         """Prepare the C code to serve requests. Return which it may serve: all, writes or none."""

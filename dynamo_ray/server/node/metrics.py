@@ -15,9 +15,9 @@ from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
 
-MINT, MERGE, FETCH = FAST = "mint", "merge", "fetch"
+MINT, MERGE, FETCH, OPERATE, VOTE = FAST = "mint", "merge", "fetch", "operate", "vote"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
-_KINDS |= {Range: "range", Operate: "operate", Vote: "vote", Accept: "vote", FetchExact: FETCH}
+_KINDS |= {Range: "range", Operate: OPERATE, Vote: VOTE, Accept: VOTE, FetchExact: FETCH}
 DELIVERY, UPKEEP = "delivery", "upkeep"
 # Export these refusal counters as 0 from the start, so that Prometheus sees the first increment.
 _BASE_CODES = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)

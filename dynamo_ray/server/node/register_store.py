@@ -22,12 +22,12 @@ from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
-from dynamo_ray.native import module, new_map
+from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, size_of, try_write
 from dynamo_ray.server.node.snapshots import SnapshotTask
 from dynamo_ray.server.node.storage import opening_of
-from dynamo_ray.server.node.synced_appends import OnEnd, SyncedAppends
+from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog, SyncedAppends
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
@@ -85,13 +85,12 @@ class RegisterStore:
         self._next_check_at = 0.0
         sizes = [sum(map(len, of.values())) for of in self.maps]
         self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
-        self._is_closed = False
-        compiled = module()
-        has_thread = compiled is not None and hasattr(compiled, "SyncThread")
-        self._appends = SyncedAppends(compiled) if compiled and has_thread else None
+        self.is_closed = False
         self._writer = Writer[PersistVotes](
             self._append, self._on_written, size_of, start=self._start_append
         )
+        self.unwritten = self._writer.waiting
+        self._appends = SyncedAppends(self._writer)
         self._snapshot_task: asyncio.Task[None] | None = None
         self._snapshot: SnapshotTask | None = None
         self._renew()
@@ -114,7 +113,7 @@ class RegisterStore:
 
         Returns False if the store is closed. Raises WriteFailedError if the disk is full.
         """
-        if self._is_closed:
+        if self.is_closed:
             return False
         await self._writer.run(self.begin)
         return True
@@ -126,9 +125,20 @@ class RegisterStore:
                 "internal error: an exact key's register cannot be logged, because its first bytes"
                 " would make recovery misread it as a delta; please report this as a bug"
             )
-        if self._is_closed or not records:
+        if self.is_closed or not records:
             return
         self._writer.waiting += records
+        self._writer.write_soon()
+
+    def lend_log(self, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
+        """Hand the log to the C code for about `max_bytes`, or return None if Python needs it."""
+        return (log := self._plain_log()) and self._appends.lend(log, max_bytes, bind)
+
+    def take_back_log(self, borrowed: BorrowedVoteLog | None, *end: int) -> None:
+        """Record what the C code has logged, if it has borrowed the log, and write what is left."""
+        if borrowed is not None:
+            self._appends.take_back(borrowed, *end)
+            self._on_logged(borrowed.written, sum(map(size_of, borrowed.written)))
         self._writer.write_soon()
 
     def on_tick(self) -> None:
@@ -145,24 +155,22 @@ class RegisterStore:
         }
 
     async def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         if self._snapshot_task is not None:
             self._snapshot_task.cancel()
             await asyncio.wait([self._snapshot_task])
         await self._writer.close(self._close_store)
-        if self._appends is not None:
-            self._appends.close()
+        self._appends.close()
 
     def abandon(self) -> None:
         """Simulate a kill: release the directory without further writes or callbacks."""
-        self._is_closed = True
+        self.is_closed = True
         if self._snapshot is not None:
             self._snapshot.is_killed = True
         if self._snapshot_task is not None:
             self._snapshot_task.cancel()
         self._writer.abandon()
-        if self._appends is not None:
-            self._appends.close()
+        self._appends.close()
         self._close_disks()
 
     def _close_store(self) -> None:
@@ -180,19 +188,23 @@ class RegisterStore:
         self, batch: list[PersistVotes], size: int, problem: AppendFailedError | None
     ) -> None:
         if problem is None:
-            self._logged += sum(len(record.states) for record in batch)
-            self._logged_bytes += size
             self.on_synced(batch[-1].position)
-            self.on_logged(size)
-            self._maybe_snapshot()
+            self._on_logged(batch, size)
         else:
             self.on_failed(problem.cut_back)
 
-    def _start_append(self, batch: list[PersistVotes], on_end: OnEnd) -> bool:
-        if self._appends is None or self.log is None:
-            return False
-        needs_other_files = self._lacks_marker or self.log.store.doubted
-        return not needs_other_files and self._appends.start(self.log, batch, on_end)
+    def _on_logged(self, batch: list[PersistVotes], size: int) -> None:
+        self._logged += sum(len(record.states) for record in batch)
+        self._logged_bytes += size
+        self.on_logged(size)
+        self._maybe_snapshot()
+
+    def _plain_log(self) -> DurableLog | None:
+        """Return the log, unless the next append must also write other files."""
+        return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
+
+    def _start_append(self, batch: list[PersistVotes]) -> bool:
+        return (log := self._plain_log()) is not None and self._appends.start(log, batch)
 
     def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
         try:
@@ -240,7 +252,7 @@ class RegisterStore:
 
     def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
-        if self._snapshot_task is not None or self._is_closed or now < self._next_check_at:
+        if self._snapshot_task is not None or self.is_closed or now < self._next_check_at:
             return
         self._next_check_at = now + CHECK_EVERY_S
         if (log := self.log) and log.wants_snapshot(log.space(self._live_bytes())):

@@ -48,6 +48,7 @@ from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
+from dynamo_ray.server.node.inline_writes import InlineWrites
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
 from dynamo_ray.server.node.rebuild_driver import RebuildDriver
@@ -103,6 +104,9 @@ class NodeServer(Member):
         self.fast_path: NodeFastPath | None = None
         if compiled is not None:
             self.fast_path = NodeFastPath(self, compiled, log, self.housekeeping, self._dispatch)
+            parts = log, self._exact_keys, registers, self.housekeeping
+            writes = InlineWrites(self, *parts, self._on_peer, self.fast_path.bind_replies)
+            self.fast_path.lend_exact = writes.lend
             replica.forest.hasher = compiled.hasher
         self._saving_view = False
         self._next_save_at = 0.0
@@ -228,13 +232,14 @@ class NodeServer(Member):
             self.perform(self.node.on_wake(monotonic_ms()))
 
     def _send(self, node: bytes, message: Any, epoch: bytes) -> None:
-        def on_end(answer: Any) -> None:
-            reply = None if isinstance(answer, Failure) else answer
-            if answer is Failure.UNSENT and isinstance(message, Accept):
-                reply = UNSENT  # so that its writes can fail as "not applied"
-            self.perform(self.node.on_peer(node, message, reply, monotonic_ms()))
-
+        on_end = partial(self._on_peer, node, message)
         ask(self.peers.get(node), message, epoch, self.settings.times.peer_s, on_end)
+
+    def _on_peer(self, node: bytes, message: Any, answer: Any) -> None:
+        reply = None if isinstance(answer, Failure) else answer
+        if answer is Failure.UNSENT and isinstance(message, Accept):
+            reply = UNSENT  # so that its writes can fail as "not applied"
+        self.perform(self.node.on_peer(node, message, reply, monotonic_ms()))
 
     # ---- incarnations and views
 

@@ -8,69 +8,132 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.core.messages.effects import PersistVotes
+from dynamo_ray.native import module
 from dynamo_ray.server.node.durable_log import DurableLog, concat_records, end_process
+from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.log import BorrowedLog
 
 if TYPE_CHECKING:
-    from dynamo_ray.native._compiled import Library, SyncThread
+    from dynamo_ray.native._compiled import InlineConnection, SyncThread
 
-OnEnd = Callable[[bool], None]  # gets False if nothing was appended
+Bind = Callable[["InlineConnection"], None]  # makes the node's C code handle replies or signals
+SyncResult = tuple[bool, int, float]  # whether all was written, the fsync's errno, its seconds
+
+
+class BorrowedVoteLog(NamedTuple):
+    """The state with which C code starts and finishes appends itself (native/exact/vote_log.c)."""
+
+    thread: SyncThread
+    tail: BorrowedLog
+    writing: list[PersistVotes]  # the records that the thread has now
+    writing_bytes: int
+    written: list[PersistVotes]  # for the records that the C code has reported as fsynced
+    results: list[SyncResult]  # for those that it has taken; only the last may be a failure
 
 
 class SyncedAppends:
-    def __init__(self, compiled: Library) -> None:
-        self._compiled = compiled
+    """Writes batches of the log's `writer`, which counts as busy meanwhile."""
+
+    _log: DurableLog
+
+    def __init__(self, writer: Writer[PersistVotes]) -> None:
+        self._writer = writer
+        self._compiled = module()
         self._thread: SyncThread | None = None
-        self._running: tuple[DurableLog, BorrowedLog, int, int, OnEnd] | None = None
+        self._signals: InlineConnection | None = None
+        self._writing: list[PersistVotes] = []
+        self._writing_bytes = 0
+        self._tail: BorrowedLog | None = None  # where that append goes; it keeps the file open
 
-    def start(self, log: DurableLog, batch: Sequence[PersistVotes], on_end: OnEnd) -> bool:
-        """Begin to append and fsync `batch`, or return False if Python must do it.
-
-        Nothing else may write to the log until `on_end` is called on the event loop.
-        """
-        tail = log.store.lend_log(0, 0)
-        if tail is None or tail.fd < 0:
+    def start(self, log: DurableLog, batch: list[PersistVotes]) -> bool:
+        """Begin to append and fsync `batch`, or return False if Python must do it."""
+        if self._compiled is None or (ready := self._prepare(log, 0)) is None:
             return False
-        rows = batch[0] if len(batch) == 1 else concat_records(batch)
+        (thread, tail), rows = ready, batch[0] if len(batch) == 1 else concat_records(batch)
         place = tail.seed, tail.segment, tail.size, tail.position + 1, tail.max_frame_bytes
         frame = self._compiled.record_frame(rows.partitions, rows.keys, rows.states, (), *place)
-        if frame is None or (thread := self._thread or self._open()) is None:
-            return False
-        self._running = log, tail, len(frame), batch[-1].position, on_end
-        thread.start(tail.fd, frame)
-        return True
+        if frame is not None:
+            self._writing, self._writing_bytes, self._tail = batch, len(frame), tail
+            thread.start(tail.fd, frame)
+        return frame is not None
+
+    def lend(self, log: DurableLog, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
+        """Hand the thread and its running append to the C code, unless Python needs the log."""
+        is_needed = self._writer.has_jobs or (self._writer.is_busy and not self._writing)
+        if is_needed or (ready := self._prepare(log, max_bytes)) is None:
+            return None
+        thread, tail = ready
+        if self._signals is None:
+            self._signals = self._loop.signal_inline(thread.event)
+            bind(self._signals)
+        return BorrowedVoteLog(thread, tail, self._writing, self._writing_bytes, [], [])
+
+    def take_back(
+        self, lent: BorrowedVoteLog, size: int, position: int, writing_bytes: int
+    ) -> None:
+        """Record that the log now ends at `size` and `position`, before the running append."""
+        self._writer.is_busy, self._writing_bytes = bool(self._writing), writing_bytes
+        self._tail = lent.tail._replace(size=size, position=position) if self._writing else None
+        frames = position - lent.tail.position
+        if frames:
+            self._on_synced(lent.written, size, position, lent.results[:frames])
+        for failure in lent.results[frames:]:
+            self._finish(failure)
 
     def close(self) -> None:
         """Wait for a running append without reporting it, and end the thread."""
-        if self._thread is not None:
-            self._loop.remove_reader(self._thread.event)
-            self._thread.close()
-        self._thread = self._running = None
+        thread, self._thread, self._compiled = self._thread, None, None
+        if thread is not None:
+            if self._signals is not None:
+                self._loop.close_inline(self._signals, thread.event)
+            self._loop.remove_reader(thread.event)
+            thread.close()
+        self._signals = self._tail = None
+
+    def _prepare(self, log: DurableLog, max_bytes: int) -> tuple[SyncThread, BorrowedLog] | None:
+        """Return the thread and the end of `log`, or None if the thread cannot append there."""
+        tail = log.store.lend_log(max_bytes, 0)
+        if tail is None or tail.fd < 0 or (thread := self._thread or self._open()) is None:
+            return None
+        self._log = log
+        return thread, tail
 
     def _open(self) -> SyncThread | None:
-        try:
-            self._thread = thread = self._compiled.SyncThread()
-        except OSError:  # the process has run out of threads or file descriptors
-            return None
-        self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(thread.event, self._on_event, thread)
-        return thread
+        if self._compiled is not None and hasattr(self._compiled, "SyncThread"):
+            with suppress(OSError):  # the process has run out of threads or file descriptors
+                self._thread = self._compiled.SyncThread()
+        if self._thread is not None:
+            self._loop: Any = asyncio.get_running_loop()
+            self._loop.add_reader(self._thread.event, self._on_signal)
+        return self._thread
 
-    def _on_event(self, thread: SyncThread) -> None:
-        if self._running is None or (result := thread.result()) is None:
-            return
-        is_written, sync_error, sync_s = result
-        (log, tail, size, position, on_end), self._running = self._running, None
+    def _on_signal(self) -> None:
+        if self._thread is not None and (result := self._thread.result()) is not None:
+            self._finish(result)
+
+    def _finish(self, result: SyncResult) -> None:
+        is_written, sync_error, _ = result
+        tail, batch, store = self._tail, self._writing, self._log.store
+        assert tail is not None
+        self._tail, self._writing = None, []
         if sync_error:
-            end_process(log.store.on_sync_failed(tail.segment, os.strerror(sync_error)))
+            end_process(store.on_sync_failed(tail.segment, os.strerror(sync_error)))
         if is_written:
-            log.store.take_back_log(tail.size + size, tail.position + 1, is_torn=False)
-            log.appended, log.last_fsync_s = position, sync_s
-            log.fsyncs.observe(sync_s)
+            self._on_synced(batch, tail.size + self._writing_bytes, tail.position + 1, [result])
         else:
-            log.store.take_back_log(tail.size, tail.position, is_torn=True)
-        on_end(is_written)
+            store.take_back_log(tail.size, tail.position, is_torn=True)
+        self._writer.on_background_end(batch, is_written)
+
+    def _on_synced(
+        self, records: list[PersistVotes], size: int, position: int, results: list[SyncResult]
+    ) -> None:
+        log = self._log
+        log.store.take_back_log(size, position, is_torn=False)
+        log.appended, log.last_fsync_s = records[-1].position, results[-1][2]
+        for _, _, seconds in results:
+            log.fsyncs.observe(seconds)

@@ -38,8 +38,7 @@ class Writer(Generic[Record]):
     - `size_of(record)` returns a record's size in bytes.
     - `is_inline(size)` decides whether a batch is written on the event loop instead of in a thread.
     - `soon(callback)` schedules a callback for the end of the current loop iteration.
-    - `start(records, on_end)` may write a batch in the background, and then returns True. If it
-      calls `on_end(False)`, it has appended nothing, and `write` gets the batch.
+    - `start(records)` may begin to write a batch in the background, and then returns True.
     """
 
     def __init__(
@@ -50,7 +49,7 @@ class Writer(Generic[Record]):
         *,
         is_inline: Callable[[int], bool] = lambda size: False,
         soon: Callable[[Callable[[], None]], object] | None = None,
-        start: Callable[[list[Record], Callable[[bool], None]], bool] = lambda *_: False,
+        start: Callable[[list[Record]], bool] = lambda records: False,
     ) -> None:
         # The queue is unbounded, because the number of requests in flight is already limited.
         self.waiting: list[Record] = []
@@ -65,6 +64,11 @@ class Writer(Generic[Record]):
         self._thread = runtime.Executor("log")
         self._is_closed = False
         self._close_task: asyncio.Future[Any] | None = None
+
+    @property
+    def has_jobs(self) -> bool:
+        """Whether calls of `run` wait for the log."""
+        return bool(self._jobs)
 
     def write_soon(self) -> None:
         if self.waiting and not self._is_scheduled and not self.is_busy:
@@ -85,7 +89,7 @@ class Writer(Generic[Record]):
                 size = sum(map(self._size_of, records))
                 if self._is_inline(size):
                     self._report(records, size, self._write(records))
-                elif self._start(records, partial(self._on_background_end, records, size)):
+                elif self._start(records):
                     self.is_busy = True
                 else:
                     self._write_in_thread(records, size)
@@ -159,7 +163,9 @@ class Writer(Generic[Record]):
         write = partial(self._write, records)
         self._in_thread(write, lambda working: self._on_end(records, size, working.result))
 
-    def _on_background_end(self, records: list[Record], size: int, is_written: bool) -> None:
+    def on_background_end(self, records: list[Record], is_written: bool) -> None:
+        """Finish a batch that `start` took. If nothing of it was appended, `write` gets it."""
+        size = sum(map(self._size_of, records))
         if is_written:
             self._on_end(records, size, lambda: None)
         else:

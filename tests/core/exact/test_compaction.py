@@ -51,7 +51,7 @@ def compact_now(stage, by: int, without: int) -> None:
     node = stage.nodes[by]
     node.owner.proposer.on_promised(stage.nodes[without].owner.acceptor.register(0, b"k").promised)
     away = frozenset({stage.nodes[without].node})
-    node.do(node.owner._route_local(node.owner.compactor.begin(0, away)))
+    node.do(node.owner.route_local(node.owner.compactor.begin(0, away)))
     stage.go(50)
 
 
@@ -254,7 +254,7 @@ def test_partitions_are_recompacted_one_at_a_time_after_an_owner_returns(monkeyp
     stage.only(0, 1)
     for partition in range(4):
         away = frozenset({stage.nodes[2].node})
-        node.do(node.owner._route_local(node.owner.compactor.begin(partition, away)))
+        node.do(node.owner.route_local(node.owner.compactor.begin(partition, away)))
     stage.go(50)
     assert len(node.owner.acceptor.cutoffs) == 4
 

@@ -1,0 +1,120 @@
+"""Lends a node's state machine for exact keys to the C code that serves bulk Paxos rounds.
+
+See native/exact/serving.h for what that code does between `lend` and `take_back`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, Reply, Send
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.exact import ExactDone, Operate
+from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
+from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_requests import decoding
+from dynamo_ray.server.node.exact_keys import ExactKeyDriver
+from dynamo_ray.server.node.housekeeping import Housekeeping
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.register_store import RegisterStore
+from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog
+from dynamo_ray.wire.connections import Connection
+
+Handler = Callable[..., Sequence[Effect]]
+
+
+class BorrowedPeers(dict[bytes, Connection | None]):
+    """The connections on which C code has sent requests to other nodes, added on first use."""
+
+    def __init__(self, member: Member, bind: Bind) -> None:
+        self._member, self._bind = member, bind
+        self._last_calls: dict[Connection, int] = {}
+
+    def __missing__(self, node: bytes) -> Connection | None:
+        peer = self._member.peers.get(node)
+        self[node] = connection = None if peer is None else peer.connection
+        if connection is not None and connection.inline is not None:
+            self._bind(connection.inline)
+            self._last_calls[connection] = connection.last_call
+        return connection
+
+    def take_back(self) -> None:
+        """Start the time-outs of the requests that are still unanswered."""
+        for connection, last in self._last_calls.items():
+            connection.limit_calls(last, self._member.settings.times.peer_s)
+        self._last_calls.clear()
+        self.clear()
+
+
+class BorrowedOwner(NamedTuple):
+    """What C code needs to serve bulk rounds, in the order of its struct of the same name."""
+
+    lender: InlineWrites
+    me: bytes
+    on_operate: Handler
+    on_accept: Handler
+    on_accepted: Handler
+    on_synced: Handler
+    on_answer: Callable[..., None]
+    peers: BorrowedPeers
+    unwritten: list[PersistVotes]
+    deferred: list[Effect]  # for the effects that Python must perform
+    touched: dict[KeyRef, None]
+    peer_timeout_ms: int
+    to_fields: Callable[[Any], tuple[Any, ...]] = to_fields
+    operate: type = Operate
+    accept: type = Accept
+    all_accepted: Accepted = ALL_ACCEPTED
+    exact_done: type = ExactDone
+    send: type = Send
+    reply: type = Reply
+    persist: type = PersistVotes
+    local_caller: type = LocalCaller
+
+
+class InlineWrites:
+    """The Python side of bulk rounds in C. `on_peer` takes a node, a request and its result."""
+
+    def __init__(
+        self,
+        member: Member,
+        log: LogDriver,
+        keys: ExactKeyDriver,
+        registers: RegisterStore,
+        housekeeping: Housekeeping,
+        on_peer: Callable[[bytes, Any, Any], None],
+        bind: Bind,
+    ) -> None:
+        self._me, self._log, self._keys, self._registers = member.me, log, keys, registers
+        self._housekeeping, self._bind = housekeeping, bind
+        self._peers = BorrowedPeers(member, bind)
+        self._timeout_ms = int(member.settings.times.peer_s * 1000)
+        self._on_answer = partial(_on_answer, on_peer)
+
+    def lend(self) -> BorrowedOwner | None:
+        """Hand the state machine to the C code. Return None if only Python may drive it now."""
+        owner = self._keys.owner
+        if owner is None or not self._keys.may_log_directly or self._log.node.has_exact_effects:
+            return None
+        proposer, registers = owner.proposer, owner.registers
+        events = owner.on_operate, proposer.on_accept, proposer.on_accepted, registers.on_synced
+        outputs = self._on_answer, self._peers, self._registers.unwritten, list[Effect]()
+        return BorrowedOwner(self, self._me, *events, *outputs, registers.touched, self._timeout_ms)
+
+    def lend_log(self) -> BorrowedVoteLog | None:
+        return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
+
+    def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
+        """Take over from the C code. `end` is the log's new end, as `take_back_log` takes it."""
+        self._peers.take_back()
+        self._registers.take_back_log(log, *end)
+        self._log.perform(self._log.node.on_exact_effects(deferred))
+
+
+def _on_answer(on_peer: Callable[..., None], sent: tuple[bytes, Accept], *answer: Any) -> None:
+    """Handle the Failure, or the (kind, fields) of the reply, of a request that C code sent."""
+    on_end = partial(on_peer, *sent)
+    (on_end if len(answer) == 1 else decoding(on_end))(*answer)
