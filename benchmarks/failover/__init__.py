@@ -1,1 +1,1 @@
-"""Compares dynamo_ray with Redis on the paper's workload, also across the death of a server."""
+"""Compares dynamo_ray with Redis and etcd, also across the death of a server."""

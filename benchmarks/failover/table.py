@@ -40,7 +40,7 @@ def table(columns: dict[str, Column]) -> list[str]:
     """Return the table's lines, and then a line for each column with the pause in each round."""
     cells = [column.cells() for column in columns.values()]
     lines = [_line(["", *columns]), "|---" * (len(columns) + 1) + "|"]
-    lines += [_line([row, *(one[row] for one in cells)]) for row in cells[0]]
+    lines += [_line([row, *(one[row] for one in cells)]) for row in cells[0] if cells[0][row]]
     lines += ["", "Longest pause in each round:"]
     for name, column in columns.items():
         lines.append(f"- {name}: {', '.join(_time(run.longest_pause_s) for run in column.runs)}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -12,6 +13,8 @@ import pytest
 from benchmarks.failover import schedule
 from benchmarks.failover.__main__ import measure_round
 from benchmarks.failover.dynamo import dynamo_in
+from benchmarks.failover.etcd import running_etcd
+from benchmarks.failover.exact import exact_keys_in
 from benchmarks.failover.schedule import Run, run_schedule
 from benchmarks.failover.sentinel import watched_redis
 from benchmarks.failover.table import Column, table
@@ -96,6 +99,25 @@ def test_failover_benchmark_completes_on_ray_with_one_node_killed(
     measure_round("dynamo_ray", partial(dynamo_in, tmp_path), ["node"], 0.5, columns)
     [run] = columns["dynamo_ray, node killed"].runs
     assert (len(run.puts_s), run.failed, run.lost) == (250, 0, 0)
+
+
+@pytest.mark.ray
+def test_exact_puts_survive_a_killed_node_in_the_benchmark(ray_here: str, tmp_path: Path) -> None:
+    columns: dict[str, Column] = defaultdict(Column)
+    measure_round("exact", partial(exact_keys_in, tmp_path), ["node"], 0.5, columns, is_exact=True)
+    [run] = columns["exact, node killed"].runs
+    assert (len(run.puts_s), run.failed, run.lost) == (50, 0, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
+def test_etcd_client_moves_to_the_new_leader() -> None:
+    with running_etcd() as etcd:
+        first = etcd._leader
+        etcd.kill("leader")
+        etcd.put(b"key", b"value", None)
+        assert etcd.values_of([b"key"]) == [(b"value",)]
+        assert etcd._leader != first
 
 
 @pytest.mark.slow
