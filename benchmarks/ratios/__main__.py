@@ -8,7 +8,8 @@ healthy one. With `--against`, the clusters of both checkouts run at once, and t
 The time of a call alone is the median of a turn, but in the section `shared` it is the mean, which
 includes the folds. Figures are medians of all rounds, with the range in brackets. CPU time is that
 of the client and the servers together. The fast path's shares are those of the keys at the
-coordinators and of the requests at the nodes, in an extra turn after the rounds.
+coordinators and of the requests at the nodes, in an extra turn after the rounds. The nodes' share
+covers only ordinary keys.
 """
 
 from __future__ import annotations

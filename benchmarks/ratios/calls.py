@@ -31,6 +31,10 @@ class Awaited:
     def __init__(self, blocking: Any) -> None:
         self._blocking = blocking
 
+    @property
+    def exact(self) -> Awaited:
+        return Awaited(self._blocking.exact)
+
     def shared_set(self, key: bytes) -> Awaited:
         return Awaited(self._blocking.shared_set(key))
 
@@ -110,6 +114,18 @@ async def _add(client: Any, keys: list[bytes], size: int) -> Prepared:
     return shared.add, keys
 
 
+async def _put_exact(client: Any, keys: list[bytes]) -> Prepared:
+    # Owners keep ballots only for recent keys, and the turns with new keys displace them.
+    for at in range(0, len(keys), KEYS_PER_CALL):
+        await client.exact.put_many(dict.fromkeys(keys[at : at + KEYS_PER_CALL], VALUE))
+    return await _put(client.exact, keys, random.randbytes(VALUE_BYTES))
+
+
+async def _put_new_exact(client: Any, keys: list[bytes]) -> Prepared:
+    exact, new = client.exact, [b"new-" + random.randbytes(12) for _ in keys]
+    return lambda key: exact.put(key, VALUE, if_absent=True), new
+
+
 async def _put_many(client: Any, keys: list[bytes]) -> Prepared:
     return client.put_many, [dict.fromkeys(_batch(), VALUE) for _ in keys]
 
@@ -156,6 +172,8 @@ CALLS = {
     "add to a set of 1,000": Call(partial(_add, size=1000), chunk=2 * COMPACTION_PERIOD),
     **_large("100 KB", b"big", 100_000),
     **_large("1 MB", b"max", 1_000_000),
+    "exact put of a new key": Call(_put_new_exact, value_bytes=0),
+    "exact put of an existing key": Call(_put_exact, value_bytes=0),
     "put_many": Call(_put_many, chunk=5),
     "get_many": Call(_get_many, chunk=5),
     "Redis MSET, WAIT 1": Call(_put_many, chunk=5),

@@ -72,6 +72,11 @@ SECTIONS: dict[str, list[Row]] = {
         ),
         *_rows(("add to a new set",), "put", (TASKS, THREADS)),
     ],
+    "exact": [
+        Row(Case(call, load, Setup(nodes=3)))
+        for load in (*ALONE, IN_FLIGHT)
+        for call in ("exact put of a new key", "exact put of an existing key")
+    ],
     "large": _rows(("put of 100 KB", "get of 100 KB", "put of 1 MB", "get of 1 MB"), "", ALONE),
     "batches": [
         *(Row(Case("put_many", load), Case("Redis MSET, WAIT 1", BLOCKING)) for load in ALONE),
