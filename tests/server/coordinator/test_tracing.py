@@ -186,6 +186,8 @@ def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) ->
             client = await cluster.connect()
             for server in cluster.coordinators.values():
                 vars(server._features)["is_missing"] = lambda level: True
+                vars(server._features)["nodes_support"] = lambda level: False
+                server._check_level()
             messages = []
             for one in (client, client.with_options(trace=lambda trace: None)):
                 with pytest.raises(dynamo_ray.DynamoError) as raised:
