@@ -22,7 +22,7 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.native.bulk_rules import CompiledBulkRules
+from dynamo_ray.native.bulk_rules import CompiledBulkRules, CompiledGarbageRules
 from dynamo_ray.native.sources import checksum_of
 
 if TYPE_CHECKING:
@@ -120,6 +120,7 @@ class CompiledNode:
         self._exact: ExactOwner | None = None
         self.hasher = CompiledHasher(compiled)
         self._bulk_rules = CompiledBulkRules(compiled)
+        self._gc_rules = CompiledGarbageRules(compiled)
         self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open_epochs: tuple[bytes | None, ...] = ()
         # Process one request. Returns False, and changes nothing, if it needs the slow path.
@@ -165,6 +166,7 @@ class CompiledNode:
         self._exact = exact = self._node.exact
         assert exact is not None
         exact.proposer.rules = self._bulk_rules
+        exact.use_gc_rules(self._gc_rules)
         registers, acceptor = exact.registers, exact.acceptor
         self._compiled.begin_exact(
             registers.maps, acceptor.voting, registers.pending, acceptor.ttl_started_at

@@ -8,8 +8,9 @@ from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
 from typing_extensions import Buffer
 
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
-from dynamo_ray.core.exact.acceptor import Row
+from dynamo_ray.core.exact.acceptor import Removable, Row
 from dynamo_ray.core.exact.bulk_rules import Proposal, ProposerState
+from dynamo_ray.core.exact.gc_rules import Finding, Item
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
 
@@ -50,6 +51,13 @@ class Library(Hashable, Protocol):
         state: ProposerState,
         /,
     ) -> list[Proposal]: ...
+    def propose_tombstones(
+        self, acceptor: _Fields, places: _Fields, conditional: bytes, now_ms: int, /
+    ) -> list[Item]: ...
+    def find_garbage(
+        self, acceptor: _Fields, places: _Fields, kinds: _Fields, now_ms: int, old_before_ms: int, /
+    ) -> list[Finding] | None: ...
+    def all_removable(self, acceptor: _Fields, columns: _Fields, /) -> list[Removable] | None: ...
     def accept_all(
         self, acceptor: _Fields, following: bytes, columns: _Fields, now_ms: int, /
     ) -> list[Row] | None: ...

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Row
+from dynamo_ray.core.exact.acceptor import Acceptor, Removable, Row
 from dynamo_ray.core.exact.bulk_rules import BulkRules, Proposal, ProposerState
+from dynamo_ray.core.exact.gc_rules import Finding, Garbage, GarbageRules, Item
+from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
+from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted, Forget
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Library
@@ -42,3 +44,30 @@ class CompiledBulkRules(BulkRules):
         proposals = message.following, _proposals_of(message)
         rows = self._compiled.accept_all(_state_of(acceptor), *proposals, now_ms)
         return super().vote(acceptor, message, now_ms) if rows is None else (rows, ALL_ACCEPTED)
+
+
+class CompiledGarbageRules(GarbageRules):
+    """The rules of garbage collection in C. A batch with an unusual key is left to Python."""
+
+    KINDS = Garbage.EXPIRED, Garbage.TOMBSTONE, Garbage.PROMISE
+
+    def __init__(self, compiled: Library) -> None:
+        self._compiled = compiled
+
+    def examine(
+        self, acceptor: Acceptor, places: Iterable[KeyRef], now_ms: int, old_before_ms: int
+    ) -> list[Finding]:
+        batch, times = tuple(places), (now_ms, old_before_ms)
+        found = self._compiled.find_garbage(_state_of(acceptor), batch, self.KINDS, *times)
+        return super().examine(acceptor, batch, *times) if found is None else found
+
+    def expire(
+        self, acceptor: Acceptor, places: Sequence[KeyRef], conditional: bytes, now_ms: int
+    ) -> list[Item]:
+        state = _state_of(acceptor)
+        return self._compiled.propose_tombstones(state, tuple(places), conditional, now_ms)
+
+    def removable(self, acceptor: Acceptor, message: Forget) -> list[Removable]:
+        columns = message.partitions, message.keys, message.ballots
+        found = self._compiled.all_removable(_state_of(acceptor), columns)
+        return super().removable(acceptor, message) if found is None else found

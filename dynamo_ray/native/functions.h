@@ -29,6 +29,9 @@ PyObject *fill(PyObject *module, PyObject *args);
 /* The rules of bulk rounds, for bulk_rules.py. */
 PyObject *propose(PyObject *module, PyObject *args);
 PyObject *accept_all(PyObject *module, PyObject *args);
+PyObject *find_garbage(PyObject *module, PyObject *args);
+PyObject *all_removable(PyObject *module, PyObject *args);
+PyObject *propose_tombstones(PyObject *module, PyObject *args);
 
 /* Each of these adds the types and functions of one file to the module, or returns -1. */
 int add_table(PyObject *module);

@@ -18,6 +18,12 @@ static PyMethodDef functions[] = {
      "Replay log frames until one needs Python. Return (frames read, records applied, end offset,"
      " last position applied, last position read)."},
     {"propose", propose, METH_VARARGS, "Return the proposals for a bulk round."},
+    {"propose_tombstones", propose_tombstones, METH_VARARGS,
+     "Return the tombstones that replace expired values in a bulk round."},
+    {"find_garbage", find_garbage, METH_VARARGS,
+     "Return when exact keys are due for garbage collection, or None if Python must decide."},
+    {"all_removable", all_removable, METH_VARARGS,
+     "Return the tombstones to forget, or None if Python must decide for some key."},
     {"accept_all", accept_all, METH_VARARGS,
      "Return the registers that accept a bulk round, or None if Python must vote."},
     {NULL, NULL, 0, NULL},

@@ -11,7 +11,8 @@ promised for every key of the partition. See the rule fsynced-votes in docs/inte
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
-from itertools import chain, compress
+from itertools import chain, compress, groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
@@ -24,14 +25,11 @@ from dynamo_ray.core.exact.ballots import (
     has_acceptor_ids,
     initial_acceptor_ids,
     make_ballot,
-    split_register,
 )
 from dynamo_ray.core.exact.content import (
     TIME,
     decode_content,
     has_no_margin,
-    has_value,
-    history_of,
     lifetime_of,
 )
 from dynamo_ray.core.exact.metadata import (
@@ -53,6 +51,7 @@ from dynamo_ray.core.messages.read_replies import encode_read_reply
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
+Removable = tuple[int, bytes, bytes, bytes, int]  # partition, key, promise, last id, version
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
 
 
@@ -348,24 +347,16 @@ class Acceptor:
             if not self.ttl_started_at:
                 self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
 
-    def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
-        """Delete the Paxos state of keys that have no value. Return the records to log.
+    def forget(self, removable: Iterable[Removable]) -> list[PersistVotes]:
+        """Delete the registers that `GarbageRules.removable` found. Return the records to log.
 
-        Each (partition, key) in `places` is deleted only if its accepted ballot is as in `ballots`.
         The partition's metadata keeps the keys' highest promise, operation id and version number.
         """
         rows: list[Row] = []
-        watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}
-        for (partition, key), ballot in zip(places, ballots, strict=True):
-            encoded = self.registers.maps[partition].get(key)
-            if encoded is None or not self.votes_for(partition):
-                continue
-            promised, accepted, content = split_register(encoded)
-            if accepted == ballot and not has_value(content):
-                rows.append((partition, key, None))
-                watermarks.setdefault(partition, []).append((promised, *history_of(content)))
-        for partition, of_keys in watermarks.items():
-            meta, removed = self.meta(partition), Watermark(*map(max, zip(*of_keys, strict=True)))
+        for partition, group in groupby(sorted(removable, key=itemgetter(0)), itemgetter(0)):
+            _, keys, *history = zip(*group, strict=True)
+            rows += [(partition, key, None) for key in keys]
+            meta, removed = self.meta(partition), Watermark(*map(max, history))
             watermark = meta.watermark.merged(removed)
             rows.append(self.store(partition, meta._replace(watermark=watermark)))
         return [self.registers.put(rows)] if rows else []

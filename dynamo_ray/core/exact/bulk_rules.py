@@ -136,7 +136,7 @@ def _propose(
         return None
     meta, register = acceptor.meta(partition), acceptor.register(partition, key)
     held = decode_content(register.content) if register.accepted else meta.watermark.content
-    age_ms = _observed_age_ms(acceptor, place, held, state.now_ms)
+    age_ms = observed_age_ms(acceptor, place, held, state.now_ms)
     if age_ms is None or len(held.done) >= MAX_BULK_IDS * ENTRY.size:
         return None
     before = expired(held) if held.is_expired(age_ms) else held
@@ -151,7 +151,7 @@ def _propose(
         # Other owners may have timed the value for longer, and only a prepare asks them.
         if not state.conditional or (before.ttl_ms and _depends_on_expiry(operation)):
             return None
-        if not _promise(acceptor, place, register, ballot):
+        if not promise_unlogged(acceptor, place, register, ballot):
             return None
     state.prepared.pop(place, None)
     after = pruned(after)
@@ -161,7 +161,7 @@ def _propose(
     return row, place, prepared, key, partition, ballot, after.to_bytes(), base, *answer
 
 
-def _observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: int) -> int | None:
+def observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: int) -> int | None:
     """Return for how long this node has timed a value's TTL, or None if it could only estimate."""
     if not held.ttl_ms:
         return 0
@@ -175,7 +175,7 @@ def _depends_on_expiry(operation: ExactOperation) -> bool:
     return not is_blind or operation.ttl_ms == KEEP_TTL
 
 
-def _promise(acceptor: Acceptor, place: KeyRef, register: Register, ballot: bytes) -> bool:
+def promise_unlogged(acceptor: Acceptor, place: KeyRef, register: Register, ballot: bytes) -> bool:
     """Promise `ballot` and return True, if a restart would keep the promise without an fsync."""
     registers, partition = acceptor.registers, place[0]
     return (

@@ -1,23 +1,29 @@
-"""The rules of garbage collection (gc.py) for each exact key, applied to whole batches of keys."""
+"""The rules of garbage collection (gc.py) for each exact key, applied to whole batches of keys.
+
+native/exact/ implements the same rules in C. This module is their specification.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
-from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.bulk_rules import _observed_age_ms, _promise
+from dynamo_ray.core.exact.acceptor import Acceptor, Removable
+from dynamo_ray.core.exact.ballots import content_in, split_register
+from dynamo_ray.core.exact.bulk_rules import observed_age_ms, promise_unlogged
 from dynamo_ray.core.exact.content import (
     LIFETIME,
     decode_content,
     expired,
     has_no_margin,
+    has_value,
+    history_of,
     last_write_ms,
     lifetime_end_ms,
 )
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.messages.paxos import Forget
 
 SHORT_CONTENT_BYTES = 384  # holds a value of 256 bytes and the ids of two writes
 
@@ -87,7 +93,20 @@ class GarbageRules:
                 continue
             register, ids = acceptor.register(*place), acceptor.meta(place[0]).acceptor_ids
             held, ballot = decode_content(register.content), ids + conditional
-            is_expired = held.is_expired(_observed_age_ms(acceptor, place, held, now_ms) or 0)
-            if is_expired and _promise(acceptor, place, register, ballot):
+            is_expired = held.is_expired(observed_age_ms(acceptor, place, held, now_ms) or 0)
+            if is_expired and promise_unlogged(acceptor, place, register, ballot):
                 items.append((place, ids, ballot, register.accepted, expired(held).to_bytes()))
         return items
+
+    def removable(self, acceptor: Acceptor, message: Forget) -> list[Removable]:
+        """Return the message's keys that have no value and still have the given accepted ballot."""
+        found: list[Removable] = []
+        rows = zip(message.partitions, message.keys, message.ballots, strict=True)
+        for partition, key, ballot in rows:
+            encoded = acceptor.registers.maps[partition].get(key)
+            if encoded is None or key == META_KEY or not acceptor.votes_for(partition):
+                continue
+            promised, accepted, content = split_register(encoded)
+            if accepted == ballot and not has_value(content):
+                found.append((partition, key, promised, *history_of(content)))
+        return found

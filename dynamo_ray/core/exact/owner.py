@@ -17,6 +17,7 @@ from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
+from dynamo_ray.core.exact.gc_rules import GarbageRules
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
@@ -98,6 +99,9 @@ class ExactOwner:
     def tracked_keys(self) -> int:
         """The number of keys that are scheduled for garbage collection."""
         return self._gc.tracked_keys
+
+    def use_gc_rules(self, rules: GarbageRules) -> None:
+        self._remover.rules = rules
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._recovery.accept_loss(partitions)
@@ -222,8 +226,7 @@ class ExactOwner:
             case ListBallots() | SetCutoff():
                 return self.compactor.on_request(to, message)
             case Forget():
-                places = zip(message.partitions, message.keys, strict=True)
-                out = self.acceptor.forget(places, message.ballots)
+                out = self.acceptor.forget(self._remover.rules.removable(self.acceptor, message))
                 return [*out, *self.registers.reply_after_all(to, Forgotten())]
         assert_never(message)
 

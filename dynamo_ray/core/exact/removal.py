@@ -137,7 +137,9 @@ class Remover:
     ) -> list[Effect]:
         """Start to remove one `kind` of garbage from the (partition, key) pairs in `places`."""
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
-            return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
+            partitions, keys = zip(*places, strict=True)
+            message = Forget(keys, partitions, [NO_BALLOT] * len(places))
+            return [*self._acceptor.forget(self.rules.removable(self._acceptor, message))]
         by_partition: dict[int, list[KeyRef]] = {}
         for place in places:
             if self._proposer.is_running(place):

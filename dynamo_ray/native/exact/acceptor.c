@@ -25,8 +25,7 @@ Py_ssize_t row_count(PyObject *columns) {
     return count;
 }
 
-/* Remove a ballot with its length from the start of `rest`. Returns false if it is truncated. */
-static bool take_ballot(Slice *rest, Slice *ballot) {
+bool take_ballot(Slice *rest, Slice *ballot) {
     if (rest->size < 2 || rest->size - 2 < read_u16(rest->ptr)) return false;
     *ballot = (Slice){rest->ptr + 2, read_u16(rest->ptr)};
     *rest = (Slice){ballot->ptr + ballot->size, rest->size - 2 - ballot->size};
@@ -81,4 +80,15 @@ PyObject *new_register(Slice ids, Slice tail, Slice accepted, Slice content) {
     write_u16(pos, (uint16_t)accepted.size);
     copy_to(copy_to(pos + 2, accepted), content);
     return bytes;
+}
+
+bool observe_age(const Acceptor *acceptor, PyObject *place, const Content *held, long long now_ms,
+                 uint64_t *age_ms) {
+    PyObject *timer = PyDict_GetItem(acceptor->ttl_started_at, place);
+    Slice since;
+    long long seen_ms;
+    if (timer == NULL || !PyTuple_CheckExact(timer)) return false;
+    if (!PyArg_ParseTuple(timer, "O&L", as_slice, &since, &seen_ms)) return false;
+    *age_ms = (uint64_t)now_ms - (uint64_t)seen_ms;
+    return are_equal(since, (Slice){held->since, OPERATION_ID_SIZE}) && seen_ms <= now_ms;
 }

@@ -24,6 +24,11 @@ typedef struct {
 int as_acceptor(PyObject *tuple, void *acceptor);
 /* Returns false unless the node votes on the partition. Release `state->stored` in either case. */
 bool read_key(const Acceptor *acceptor, PyObject *partition, PyObject *key, KeyState *state);
+/* Find for how long this node has timed a value's TTL. An `Estimate` is not a plain tuple. */
+bool observe_age(const Acceptor *acceptor, PyObject *place, const Content *held, long long now_ms,
+                 uint64_t *age_ms);
+/* Remove a ballot with its length from the start of `rest`. Returns false if it is truncated. */
+bool take_ballot(Slice *rest, Slice *ballot);
 /* Return an encoded register that promises the ballot `ids` + `tail`, or NULL on error. */
 PyObject *new_register(Slice ids, Slice tail, Slice accepted, Slice content);
 /* Return the common length of a tuple's columns, or -1 unless all are such lists or tuples. */
@@ -31,6 +36,12 @@ Py_ssize_t row_count(PyObject *columns);
 
 static inline PyObject *cell(PyObject *columns, Py_ssize_t column, Py_ssize_t row) {
     return PySequence_Fast_GET_ITEM(PyTuple_GET_ITEM(columns, column), row);
+}
+
+/* Return whether an object is a (partition, key) pair. */
+static inline bool is_place(PyObject *object) {
+    return PyTuple_Check(object) && PyTuple_GET_SIZE(object) == 2 &&
+           PyLong_Check(PyTuple_GET_ITEM(object, 0)) && PyBytes_Check(PyTuple_GET_ITEM(object, 1));
 }
 
 /* Read bytes, or None as a slice without a pointer. Returns false for any other object. */

@@ -37,18 +37,6 @@ static bool is_ahead(const Write *write, long long wall_ms) {
     return wall_ms && read_u64(write->id.ptr) > (uint64_t)wall_ms + MAX_AHEAD_MS;
 }
 
-/* Find for how long this node has timed a value's TTL. An `Estimate` is not a plain tuple. */
-static bool observe_age(const Proposer *proposer, PyObject *place, const Content *held,
-                        uint64_t *age_ms) {
-    PyObject *timer = PyDict_GetItem(proposer->acceptor.ttl_started_at, place);
-    Slice since;
-    long long seen_ms;
-    if (timer == NULL || !PyTuple_CheckExact(timer)) return false;
-    if (!PyArg_ParseTuple(timer, "O&L", as_slice, &since, &seen_ms)) return false;
-    *age_ms = (uint64_t)proposer->now_ms - (uint64_t)seen_ms;
-    return are_equal(since, (Slice){held->since, OPERATION_ID_SIZE}) && seen_ms <= proposer->now_ms;
-}
-
 static bool depends_on_expiry(const Write *write) {
     uint64_t kind = write->kind;
     bool overwrites = kind == EXACT_PUT || kind == EXACT_SET || kind == EXACT_DELETE;
@@ -111,7 +99,8 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
     if (PySequence_Contains(proposer->in_rounds, place) != 0) return NULL;
     if (PySequence_Contains(proposer->in_bulk, place) != 0) return NULL;
     if (own->accepted.size && !decode_content(own->content, &held)) return NULL;
-    if (held.ttl_ms && !observe_age(proposer, place, &held, &age_ms)) return NULL;
+    if (held.ttl_ms && !observe_age(&proposer->acceptor, place, &held, proposer->now_ms, &age_ms))
+        return NULL;
     const Content before = after_expiry(held, age_ms), *after = &written.content;
     if (!apply_write(&before, &write, &written)) return NULL;
 
@@ -167,4 +156,39 @@ PyObject *propose(PyObject *Py_UNUSED(module), PyObject *args) {
         if (PyErr_Occurred()) Py_CLEAR(proposals);
     }
     return proposals;
+}
+
+/* Return the Item that replaces an expired value, or NULL if that needs a prepare or on error. */
+static PyObject *propose_tombstone(const Proposer *proposer, PyObject *place, const KeyState *own) {
+    Content held;
+    uint64_t age_ms;
+    if (!decode_content(own->content, &held) || held.value.ptr == NULL) return NULL;
+    if (held.version == UINT64_MAX) return NULL;
+    if (!observe_age(&proposer->acceptor, place, &held, proposer->now_ms, &age_ms)) return NULL;
+    const Content tombstone = after_expiry(held, age_ms);
+    PyObject *ballot = tombstone.value.ptr ? NULL : promise_ballot(proposer, place, own);
+    if (ballot == NULL) return NULL;
+    return Py_BuildValue("ONNNN", place, to_bytes(own->acceptor_ids), ballot,
+                         to_bytes(own->accepted), encode_content(&tombstone));
+}
+
+/* propose_tombstones(acceptor, places, conditional, now_ms): `GarbageRules.expire` in C. */
+PyObject *propose_tombstones(PyObject *Py_UNUSED(module), PyObject *args) {
+    Proposer self = {0};
+    PyObject *places;
+    if (!PyArg_ParseTuple(args, "O&O!O&L", as_acceptor, &self.acceptor, &PyTuple_Type, &places,
+                          as_slice, &self.conditional, &self.now_ms))
+        return NULL;
+    PyObject *items = PyList_New(0);
+    for (Py_ssize_t i = 0; items != NULL && i < PyTuple_GET_SIZE(places); i++) {
+        PyObject *place = PyTuple_GET_ITEM(places, i), *item = NULL;
+        KeyState own;
+        if (!is_place(place)) continue;
+        if (read_key(&self.acceptor, PyTuple_GET_ITEM(place, 0), PyTuple_GET_ITEM(place, 1), &own))
+            item = propose_tombstone(&self, place, &own);
+        Py_XDECREF(own.stored);
+        if (item != NULL) append_new(items, item);
+        if (PyErr_Occurred()) Py_CLEAR(items);
+    }
+    return items;
 }

@@ -369,26 +369,26 @@ bulk_break(
 # Which ballot a proposer uses.
 bulk_break(
     "the proposer promises a conditional ballot",
-    bulk_rules._promise,
+    bulk_rules.promise_unlogged,
     "encode_register(ballot,",
     "encode_register(register.promised,",
 )
 bulk_break(
     "a conditional ballot exceeds the proposer's promise",
-    bulk_rules._promise,
+    bulk_rules.promise_unlogged,
     "register.promised < ",
     "",
 )
 bulk_break(
     "a conditional ballot is reserved",
-    bulk_rules._promise,
+    bulk_rules.promise_unlogged,
     " <= acceptor.meta(partition).reserved",
     "",
 )
-bulk_break("the reservation is fsynced", bulk_rules._promise, "registers.pending", "()")
+bulk_break("the reservation is fsynced", bulk_rules.promise_unlogged, "registers.pending", "()")
 bulk_break(
     "the base is fsynced",
-    bulk_rules._promise,
+    bulk_rules.promise_unlogged,
     "register.content))",
     "register.content)) is not None",
 )
@@ -458,7 +458,7 @@ bulk_break(
 )
 bulk_break(
     "an estimated age expires nothing",
-    bulk_rules._observed_age_ms,
+    bulk_rules.observed_age_ms,
     "acceptor.is_estimated(place)",
     "False",
 )

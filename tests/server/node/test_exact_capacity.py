@@ -36,6 +36,7 @@ def test_memory_estimate_for_linearizable_keys_is_close_to_their_real_usage(
     tmp_path: Path, monkeypatch, ttl_s
 ) -> None:
     monkeypatch.setattr(proposer, "MAX_PREPARED", 0)  # its size does not grow with the keys
+    monkeypatch.setattr("dynamo_ray.core.exact.bulk.MAX_PREPARED", 0)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
