@@ -20,10 +20,11 @@ from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError
 from dynamo_ray.langgraph import item_values, layout
 from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import UnreadableDataError
-from dynamo_ray.langgraph.threads.records import FORMAT, NEWEST_FORMAT, check_format
+from dynamo_ray.langgraph.threads.records import check_format
 from dynamo_ray.langgraph.threads.thread import random_name
 from dynamo_ray.process import runtime
 
+FORMAT, NEWEST_FORMAT = 1, 2  # format 1 is for items that are plain JSON in one key
 AnyItem = TypeVar("AnyItem", Item, SearchItem)
 
 # An item is stored for this multiple of its lifetime, so that only some reads have to renew it.
@@ -171,7 +172,7 @@ def _lifetime_s(op: PutOp) -> float | None:
 
 def _decode(key: bytes, found: ExactFound) -> Stored:
     fields = json.loads(found.value or b"")
-    check_format(fields.get("format"))
+    check_format(fields.get("format"), NEWEST_FORMAT)
     return Stored(key, fields, found.version, found.left_s)
 
 

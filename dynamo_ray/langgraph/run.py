@@ -21,9 +21,16 @@ from dynamo_ray.langgraph.admission import NULL_TASK, Position, Refusal, positio
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.chains import Chain
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
-from dynamo_ray.langgraph.threads import ordering, paging
+from dynamo_ray.langgraph.threads import ordering, paging, splitting
 from dynamo_ray.langgraph.threads.ordering import Name
-from dynamo_ray.langgraph.threads.records import ROOT, CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.threads.records import (
+    ROOT,
+    CheckpointEntry,
+    Entry,
+    Head,
+    WritesEntry,
+    large_values,
+)
 from dynamo_ray.langgraph.threads.serializing import Channels, Typed
 from dynamo_ray.langgraph.threads.snapshot import StaleSnapshotError
 from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, random_name
@@ -33,6 +40,9 @@ from dynamo_ray.langgraph.turn import Turn, busy
 # The checkpoint that ends a step follows the step's last writes at once. They wait this long for
 # it, so that one commit stores both.
 LINGER_S = 0.002
+
+Reusable = tuple[str, Mapping[str, Any], Channels]  # a checkpoint's id, versions and values
+_NOTHING_REUSABLE: Reusable = "", {}, Channels({}, {})
 
 _IMPORTED = id_for_now()  # tells apart processes with the same pid
 _graph_runs: WeakValueDictionary[str, GraphRun] = WeakValueDictionary()
@@ -72,8 +82,7 @@ class GraphRun:
         self._has_acquired = self._has_cleaned_up = False
         self._has_delta_channels = False
         self._failure: DynamoError | None = None
-        # By namespace: the id of the latest checkpoint, its channels' versions, and their values.
-        self._reusable: dict[str, tuple[str, Mapping[str, Any], Channels]] = {}
+        self._reusable: dict[str, Reusable] = {}  # the latest checkpoint of each namespace
         self._last_reads: list[tuple[str, str | None]] = []  # None if the namespace was empty
         self._old_reads: set[Name] = set()  # checkpoints that had a successor when they were read
         self._is_overtaken = False
@@ -166,9 +175,22 @@ class GraphRun:
 
         Only the parent qualifies, because two branches may give one version different values.
         """
-        checkpoint_id, old, channels = self._reusable.get(namespace, ("", {}, Channels({}, {})))
+        checkpoint_id, old, channels = self._reusable.get(namespace, _NOTHING_REUSABLE)
         same = {name for name, version in versions.items() if version == old.get(name)}
         return channels.only(same if checkpoint_id == parent else ())
+
+    def share_lists(self, draft: CheckpointEntry, lists: list[str]) -> CheckpointEntry:
+        """Return `draft` with the channels `lists` split into parts, shared with its parent.
+
+        Call this once per checkpoint, not per attempt to commit it: a write of an earlier attempt
+        may arrive late, so all attempts must write the same bytes to a key.
+        """
+        checkpoint_id, _, parent = self._reusable.get(draft.namespace, _NOTHING_REUSABLE)
+        if checkpoint_id != draft.parent or not parent.large:
+            return draft
+        writes_page = self._state is not None and self._state.is_full
+        channels = splitting.split_lists(draft.channels, lists, parent.large, writes_page)
+        return draft._replace(channels=channels)
 
     async def check_turn(self, head: Head) -> None:
         """Raise an error if the run has lost its `saver.turn` lock, or another caller holds it."""
@@ -311,11 +333,14 @@ class GraphRun:
 
         def change(head: Head) -> Head:
             grown = appended.head
+            if head is state.head:  # no entry has moved to a page
+                return grown
             return self._acquired(head)._replace(
                 entries=(*head.entries, *appended.entries),
                 entry_count=grown.entry_count,
                 value_count=grown.value_count,
                 is_unordered=grown.is_unordered,
+                has_split_values=grown.has_split_values,
             )
 
         state = await self.thread.commit(state, change, appended.values)
@@ -392,6 +417,8 @@ class GraphRun:
             if self._known.get(name) not in (None, head.page_area):
                 parent = await self.thread.snapshot(head, entry.namespace).find(*name)
                 if parent is None or parent.is_hidden:
+                    return False
+                if not {*large_values(entry)} <= {*large_values(parent)}:  # it was overwritten
                     return False
         return True
 

@@ -288,7 +288,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         invocation = self._runs.invocation(thread, config)
         versions = checkpoint["channel_versions"]
         old_versions = {name: one for name, one in versions.items() if name not in new_versions}
-        draft, small = serializing.checkpoint_entry(
+        draft, small, lists = serializing.checkpoint_entry(
             self.serde,
             namespace,
             parent,
@@ -296,6 +296,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             get_checkpoint_metadata(config, metadata),
             run.reusable(namespace, parent, old_versions),
         )
+        draft = run.share_lists(draft, lists)
         if not run.has_made(namespace, draft.id, parent, is_from_graph=invocation is not None):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:

@@ -1,6 +1,6 @@
 """Data that was stored in an earlier release must stay readable, and formats must not change.
 
-tests/stored/langgraph/ holds the keys that `write_sample` and `write_sample_2` wrote when their
+tests/stored/langgraph/ holds the keys that the `write_sample` functions wrote when their
 formats were introduced, with the values compressed. Never rewrite them; a new format gets a sample
 of its own.
 """
@@ -15,12 +15,14 @@ from uuid import UUID
 import pytest
 from langgraph.types import Command, interrupt
 
+from dynamo_ray import add_ons
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
 from dynamo_ray.langgraph.threads import records
 from tests.langgraph.harness import chain, checkpoint_of, delta_log, new_prefix, on
 
 SAMPLE = Path(__file__).parents[1] / "stored" / "langgraph" / "format1.json"
 THREAD, LARGE = "trip/1", "x" * 1_200_000
+MESSAGES_3 = [letter * 2500 for letter in "abcdefghijkl"]
 ITEMS_2 = {
     "typed": {1: (date(2026, 1, 2), b"\xff"), "sets": [{2**70}, frozenset([UUID(int=7)])]},
     "large": {"text": LARGE},
@@ -32,12 +34,12 @@ def graph_of(saver):
     return chain(saver, chain(True, "sub"), lambda _: {"log": [interrupt("?")]}, state=delta_log())
 
 
-def write_sample(client):
+def write_sample(client, message_bytes=3000):
     """Write a pruned and continued thread that awaits an answer, a large value, and an item."""
     saver = DynamoRaySaver(client, prefix="sample")
     graph = graph_of(saver)
     for number in range(3):
-        graph.invoke({"log": [str(number) * 3000]}, on(THREAD), durability="sync")
+        graph.invoke({"log": [str(number) * message_bytes]}, on(THREAD), durability="sync")
         if number == 1:
             saver.prune([THREAD])
     saver.put(on("large"), checkpoint_of(file=LARGE), {"step": 0}, {})
@@ -52,6 +54,12 @@ def write_sample_2(client):
         saver.put(on(checkpoint_id=str(number - 1)), checkpoint, {}, {})
     for key, value in ITEMS_2.items():
         store.put(("a",), key, value)
+
+
+def write_sample_3(client):
+    """Write a thread whose checkpoints, in its head and in pages, share the parts of a list."""
+    graph = chain(DynamoRaySaver(client, prefix="three"), *MESSAGES_3)
+    graph.invoke({"log": []}, on(), durability="sync")
 
 
 def read_sample(path):
@@ -75,9 +83,22 @@ def test_sample_of_format_2_can_be_read(client):
     assert {item.key: item.value for item in store.search(("a",))} == ITEMS_2
 
 
+def test_sample_of_format_3_can_be_read_and_continued(client):
+    sample = read_sample(SAMPLE.with_name("format3.json"))
+    assert records.unpack(sample[b"three/head/t"])[0] == 3
+    assert add_ons.is_value_of(add_ons.KeyKind.HEAD, sample[b"three/head/t"])
+    client.exact.put_many(sample)
+    graph = chain(DynamoRaySaver(client, prefix="three"), "more")
+    logs = [one.values["log"] for one in graph.get_state_history(on())]
+    assert logs == [*(MESSAGES_3[:count] for count in reversed(range(13))), []]
+    graph.invoke({"log": []}, on())
+    assert graph.get_state(on()).values["log"] == [*MESSAGES_3, "more"]
+
+
 def test_data_without_new_features_stays_readable_for_earlier_releases(client):
     client.exact.delete_many(list(client.exact.keys("sample/")))
-    write_sample(client)
+    write_sample(client, message_bytes=200)  # so that no list is split
+    assert any(b"/page/" in key for key in client.exact.keys("sample/"))
     for key, found in client.exact.scan("sample/"):
         if b"/head/" in key or b"/page/" in key:
             assert records.unpack(found.value)[0] == 1
@@ -99,7 +120,7 @@ def test_thread_stored_by_an_earlier_release_can_be_read_and_continued(client, s
     assert (item.namespace, item.key, item.value) == (("users", "a/b"), "likes", {"tea": True})
 
 
-@pytest.mark.parametrize("name", ["format1.json", "format2.json"])
+@pytest.mark.parametrize("name", ["format1.json", "format2.json", "format3.json"])
 def test_thread_records_are_encoded_as_in_the_stored_sample(name):
     sample = read_sample(SAMPLE.with_name(name))
     heads = [value for key, value in sample.items() if b"/head/" in key]
@@ -109,7 +130,7 @@ def test_thread_records_are_encoded_as_in_the_stored_sample(name):
 
 
 def test_unknown_format_is_neither_read_nor_overwritten(client):
-    prefix, future = new_prefix(), records.pack((3, {}))
+    prefix, future = new_prefix(), records.pack((4, {}))
     client.exact.put_many({f"{prefix}/head/t": future, f"{prefix}/item/a/!k": b'{"format": 3}'})
     saver, store = DynamoRaySaver(client, prefix=prefix), DynamoRayStore(client, prefix=prefix)
     for call in (
@@ -118,5 +139,5 @@ def test_unknown_format_is_neither_read_nor_overwritten(client):
         lambda: saver.delete_thread("t"),
         lambda: store.put(("a",), "k", {}),
     ):
-        with pytest.raises(UnreadableDataError, match=r"has format 3.*upgrade dynamo-ray"):
+        with pytest.raises(UnreadableDataError, match=r"has format [34].*upgrade dynamo-ray"):
             call()

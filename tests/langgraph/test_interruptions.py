@@ -24,6 +24,7 @@ from tests.langgraph.harness import (
 from tests.support.loopback import run
 
 WRITING = {"put", "delete", "put_many", "delete_many"}
+LOG = ["x" * 8200, "y" * 1100, "z" * 1100]  # the last item replaces one of two stored parts
 TEMPLATE = {}  # the keys of `prepared` without their prefix; copying them is quicker
 
 
@@ -48,8 +49,9 @@ async def prepared(client):
     if not TEMPLATE:
         saver = DynamoRaySaver(client, prefix="_")
         await saver.aput(on(checkpoint_ns="sub"), checkpoint_of(x=1), {}, {})
-        await step(saver, metadata={"run_id": "first"}, kept=large("k"), changed=large("a"))
-        await step(saver, changed=large("b"))
+        first = {"kept": large("k"), "changed": large("a"), "log": LOG[:1]}
+        await step(saver, metadata={"run_id": "first"}, **first)
+        await step(saver, changed=large("b"), log=LOG[:2])
         TEMPLATE.update({key[1:]: found.value async for key, found in client.exact.scan("_/")})
     prefix = new_prefix()
     await client.exact.put_many({prefix.encode() + key: value for key, value in TEMPLATE.items()})
@@ -63,7 +65,7 @@ async def put_writes(saver):
 
 OPERATIONS = {
     "first put": lambda saver: step(saver, "u", changed=large("c")),
-    "put": lambda saver: step(saver, changed=large("c")),
+    "put": lambda saver: step(saver, changed=large("c"), log=LOG),
     "put_writes": put_writes,
     "delete_thread": lambda saver: saver.adelete_thread("t"),
     "prune": lambda saver: saver.aprune(["t"]),
@@ -333,7 +335,8 @@ def test_run_continues_while_a_node_is_killed(tmp_path):
 
             Fault(saver, 1, kill, WRITING)
             await OPERATIONS["put"](saver)
-            assert (await contents(saver))[0][0] == {"kept": large("k"), "changed": large("c")}
+            values, _ = (await contents(saver))[0]
+            assert values == {"kept": large("k"), "changed": large("c"), "log": LOG}
             await saver.adelete_thread("t")
             assert await stored_keys(saver) == []
 

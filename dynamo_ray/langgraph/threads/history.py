@@ -11,7 +11,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple, DeltaChannelHistory
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from dynamo_ray.langgraph.threads.records import BlobRef, Body, CheckpointEntry
+from dynamo_ray.langgraph.threads.records import Body, CheckpointEntry, length_of
 from dynamo_ray.langgraph.threads.serializing import Decoder
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, Threads
@@ -142,12 +142,13 @@ class ThreadListing:
             wanted = min(4 * wanted, BATCH_CHECKPOINTS)
         await snapshot.fetch([entry.id for entry in self._matches][:most])
         batch: list[CheckpointEntry] = []
-        values: set[BlobRef] = set()
-        while self._matches and len(batch) < most and sum(v.size for v in values) < BATCH_BYTES:
+        values: set[Body] = set()
+        size = 0
+        while self._matches and len(batch) < most and size < BATCH_BYTES:
             batch.append(self._matches.popleft())
-            values.update(
-                body for body in _bodies(snapshot, batch[-1]) if isinstance(body, BlobRef)
-            )
+            large = {one for one in _bodies(snapshot, batch[-1]) if not isinstance(one, bytes)}
+            size += sum(map(length_of, large - values))
+            values |= large
         tuples = await load_tuples(self._serde, snapshot, batch)
         for entry in batch:
             self._on_read(state, entry)

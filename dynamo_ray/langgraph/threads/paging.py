@@ -19,8 +19,10 @@ from dynamo_ray.langgraph.threads.records import (
     Entry,
     Head,
     Paged,
+    SplitValue,
     WritesEntry,
     encode_page,
+    has_split_values,
     has_unordered,
     size_of,
     with_bodies,
@@ -45,12 +47,17 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
     entries: list[Entry] = []
     values: dict[BlobRef, bytes] = {}
 
-    def place(body: Body) -> Body:
-        if isinstance(body, BlobRef) or len(body) <= INLINE_BYTES:
+    def refer_to(body: bytes | BlobRef) -> BlobRef:
+        if isinstance(body, BlobRef):
             return body
         large = BlobRef(head.epoch, head.value_count + len(values), len(body))
         values[large] = body
         return large
+
+    def place(body: Body) -> Body:
+        if isinstance(body, SplitValue):
+            return body._replace(parts=tuple(map(refer_to, body.parts)))
+        return body if isinstance(body, bytes) and len(body) <= INLINE_BYTES else refer_to(body)
 
     size = 0
     for draft in drafts:
@@ -66,16 +73,23 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
         entry_count=head.entry_count + len(entries),
         value_count=head.value_count + len(values),
         is_unordered=head.is_unordered or has_unordered(entries),
+        has_split_values=head.has_split_values or has_split_values(entries),
     )
     return Appended(grown, entries, values)
 
 
-def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
-    """Move old log entries out of a full head record. Return (new head, {key: page} to put)."""
+def divide(head: Head) -> tuple[tuple[Entry, ...], list[Entry]]:
+    """Return the entries that stay in `head` at the next commit, and those that move to pages."""
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]
-    if size_of(leaving) <= FLUSH_BYTES:
+    return (retained, leaving) if size_of(leaving) > FLUSH_BYTES else (head.entries, [])
+
+
+def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
+    """Move old log entries out of a full head record. Return (new head, {key: page} to put)."""
+    retained, leaving = divide(head)
+    if not leaving:
         return head, {}
     by_namespace: dict[str, list[Entry]] = {}
     for entry in leaving:

@@ -14,8 +14,8 @@ import msgpack
 
 from dynamo_ray.langgraph.errors import UnreadableDataError
 
-# Format 2 adds `is_unordered`. Records without it are written in format 1, for earlier releases.
-FORMAT, NEWEST_FORMAT = 1, 2
+# A record is written in the lowest format that can hold it, so that earlier releases can read it.
+FORMAT, UNORDERED_FORMAT, SPLIT_FORMAT = 1, 2, 3
 ROOT = ""  # the namespace of the outermost graph
 
 
@@ -27,7 +27,16 @@ class BlobRef(NamedTuple):
     size: int
 
 
-Body = bytes | BlobRef
+class SplitValue(NamedTuple):
+    """A serialized list: `header`, `parts` and `tail`, joined. Checkpoints can share the parts."""
+
+    header: bytes
+    parts: tuple[bytes | BlobRef, ...]  # bytes only until they are committed
+    digests: tuple[bytes, ...]  # of the parts
+    tail: bytes
+
+
+Body = bytes | BlobRef | SplitValue
 
 
 class CheckpointEntry(NamedTuple):
@@ -100,6 +109,8 @@ class Head(NamedTuple):
     nested_pages: Paged = Paged()  # of all other namespaces together
     entries: tuple[Entry, ...] = ()
     is_unordered: bool = False  # it has had such a checkpoint
+    # It has had a SplitValue. Releases that do not know them must not read or clean up the thread.
+    has_split_values: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -110,7 +121,24 @@ def large_values(entry: Entry) -> list[BlobRef]:
     bodies = [entry.body]
     if isinstance(entry, CheckpointEntry):
         bodies += [entry.metadata, *entry.channels.values()]
-    return [body for body in bodies if isinstance(body, BlobRef)]
+    return references(bodies)
+
+
+def references(bodies: Iterable[Body]) -> list[BlobRef]:
+    """Return the large values that must be fetched to read `bodies`."""
+    return [
+        part
+        for body in bodies
+        for part in (body.parts if isinstance(body, SplitValue) else (body,))
+        if isinstance(part, BlobRef)
+    ]
+
+
+def length_of(body: Body) -> int:
+    """Return the size in bytes of the serialized value that `body` holds or refers to."""
+    if isinstance(body, SplitValue):
+        return len(body.header) + sum(map(length_of, body.parts)) + len(body.tail)
+    return body.size if isinstance(body, BlobRef) else len(body)
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
@@ -133,18 +161,26 @@ def unpack(packed: bytes) -> Any:
 
 
 def encode_head(head: Head) -> bytes:
-    fields = *head[:-2], [_fields_of(entry) for entry in head.entries]
-    return pack((NEWEST_FORMAT if head.is_unordered else FORMAT, fields))
+    fields = *head[:-3], [_fields_of(entry) for entry in head.entries]
+    if head.has_split_values:
+        return pack((SPLIT_FORMAT, (*fields, head.is_unordered)))
+    return pack((UNORDERED_FORMAT if head.is_unordered else FORMAT, fields))
 
 
 def decode_head(packed: bytes) -> Head:
-    number, (*fields, root, nested, entries) = _contents(packed)
+    number, contents = _contents(packed)
+    is_split = number == SPLIT_FORMAT
+    if not is_split:
+        contents = *contents, number == UNORDERED_FORMAT
+    *fields, root, nested, entries, is_unordered = contents
     entries = tuple(map(_entry_from, entries))
-    return Head._make((*fields, Paged(*root), Paged(*nested), entries, number == NEWEST_FORMAT))
+    return Head._make((*fields, Paged(*root), Paged(*nested), entries, is_unordered, is_split))
 
 
 def encode_page(entries: Sequence[Entry]) -> bytes:
-    number = NEWEST_FORMAT if has_unordered(entries) else FORMAT
+    number = UNORDERED_FORMAT if has_unordered(entries) else FORMAT
+    if has_split_values(entries):
+        number = SPLIT_FORMAT
     return pack((number, [_fields_of(entry) for entry in entries]))
 
 
@@ -159,14 +195,23 @@ def has_unordered(entries: Iterable[Entry]) -> bool:
     return any(isinstance(entry, CheckpointEntry) and entry.is_unordered for entry in entries)
 
 
+def has_split_values(entries: Iterable[Entry]) -> bool:
+    return any(
+        isinstance(body, SplitValue)
+        for entry in entries
+        if isinstance(entry, CheckpointEntry)
+        for body in entry.channels.values()
+    )
+
+
 def decode_page(packed: bytes) -> list[Entry]:
     return [_entry_from(fields) for fields in _contents(packed)[1]]
 
 
-def check_format(number: Any) -> None:
-    if number not in (FORMAT, NEWEST_FORMAT):
+def check_format(number: Any, newest: int) -> None:
+    if number not in range(FORMAT, newest + 1):
         raise UnreadableDataError(
-            f"the data has format {number!r}, but this release reads only up to {NEWEST_FORMAT};"
+            f"the data has format {number!r}, but this release reads only up to {newest};"
             " upgrade dynamo-ray"
         )
 
@@ -178,7 +223,7 @@ def _contents(packed: bytes) -> tuple[int, Any]:
         raise UnreadableDataError(
             "a key under the checkpointer's prefix holds other data; choose another prefix"
         ) from error
-    check_format(number)
+    check_format(number, SPLIT_FORMAT)
     return number, contents
 
 
@@ -188,9 +233,20 @@ def _fields_of(entry: Entry) -> tuple[Any, ...]:
 
 def _entry_from(fields: tuple[Any, ...]) -> Entry:
     """Decode a checkpoint entry or a writes entry, which differ in their number of fields."""
-    kind = WritesEntry if len(fields) == len(WritesEntry._fields) else CheckpointEntry
-    return with_bodies(kind(*fields), _body_from)
+    entry: Entry
+    if len(fields) == len(WritesEntry._fields):
+        entry = WritesEntry(*fields)
+        is_inline = isinstance(entry.body, bytes)
+    else:
+        entry = CheckpointEntry(*fields)
+        is_inline = type(entry.body) is type(entry.metadata) is bytes and not entry.channels
+    return entry if is_inline else with_bodies(entry, _body_from)
 
 
 def _body_from(body: Any) -> Body:
-    return body if isinstance(body, bytes) else BlobRef._make(body)
+    if isinstance(body, bytes):
+        return body
+    if len(body) == len(BlobRef._fields):
+        return BlobRef._make(body)
+    header, parts, digests, tail = body
+    return SplitValue(header, tuple(map(BlobRef._make, parts)), digests, tail)

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from dynamo_ray.langgraph.admission import position_of
+from dynamo_ray.langgraph.connection import CALL_BYTES
 from dynamo_ray.langgraph.errors import ThreadConflictError
 from dynamo_ray.langgraph.threads import paging
-from dynamo_ray.langgraph.threads.records import Entry, Head, large_values
+from dynamo_ray.langgraph.threads.records import Entry, Head, large_values, length_of
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, random_name
 
@@ -78,12 +79,17 @@ async def copy(source: Thread, target: Thread) -> None:
             has_large_values=snapshot.head.has_large_values,
             entry_count=snapshot.head.entry_count,
             is_unordered=snapshot.head.is_unordered,
+            has_split_values=snapshot.head.has_split_values,
         )
         head, pages = paging.rebuild(blank, area, entries, target.keys)
         state = await rewrite.stage(state, head, pages)
-        for large in sorted({one for entry in entries for one in large_values(entry)}):
-            await snapshot.load([large])
-            await target.store(target.keys.split(area, large, snapshot.bytes_of(large)), head)
+        values = sorted({one for entry in entries for one in large_values(entry)})
+        for batch in paging.batches(values, length_of, CALL_BYTES):
+            await snapshot.load(batch)
+            pieces: dict[bytes, bytes] = {}
+            for large in batch:
+                pieces |= target.keys.split(area, large, snapshot.bytes_of(large))
+            await target.store(pieces, head)
         await rewrite.switch(state, head)
 
     await rewrite.perform(attempt)

@@ -16,6 +16,7 @@ from dynamo_ray.langgraph.threads.records import Body, CheckpointEntry, WritesEn
 from dynamo_ray.langgraph.threads.snapshot import Snapshot
 
 Typed = tuple[str, bytes]  # a serialized value
+CIPHER_MARK = "+"  # in the type of an encrypted value, whose bytes differ each time
 
 
 class Channels(NamedTuple):
@@ -38,14 +39,16 @@ def checkpoint_entry(
     checkpoint: Checkpoint,
     metadata: CheckpointMetadata,
     unchanged: Channels,
-) -> tuple[CheckpointEntry, dict[str, Typed]]:
+) -> tuple[CheckpointEntry, dict[str, Typed], list[str]]:
     """Serialize a checkpoint, reusing the already serialized channels in `unchanged`.
 
-    Returns the record for the thread's log, and the channel values small enough to be inlined.
+    Returns the record for the thread's log, the channel values small enough to be inlined, and the
+    changed channels with long lists, whose bytes may begin like those in the parent checkpoint.
     """
     values = checkpoint["channel_values"]
     small: dict[str, Typed] = {}
     large: dict[str, Body] = {}
+    lists: list[str] = []
     for channel, value in values.items():
         if channel in unchanged.large:
             large[channel] = unchanged.large[channel]
@@ -53,6 +56,8 @@ def checkpoint_entry(
             small[channel] = unchanged.small[channel]
         elif len((typed := serde.dumps_typed(value))[1]) > INLINE_BYTES:
             large[channel] = pack(typed)
+            if isinstance(value, list) and CIPHER_MARK not in typed[0]:
+                lists.append(channel)
         else:
             small[channel] = typed
     rest = {name: value for name, value in checkpoint.items() if name != "channel_values"}
@@ -71,7 +76,7 @@ def checkpoint_entry(
         channels=large,
         replays=replays,
     )
-    return entry, small
+    return entry, small, lists
 
 
 def _dump_metadata(serde: SerializerProtocol, metadata: CheckpointMetadata) -> Typed:

@@ -18,9 +18,11 @@ from dynamo_ray.langgraph.threads.records import (
     CheckpointEntry,
     Entry,
     Head,
+    SplitValue,
     WritesEntry,
     decode_head,
     decode_page,
+    references,
 )
 
 READ_AHEAD_PAGES = 16
@@ -136,7 +138,7 @@ class Snapshot:
 
     async def load(self, bodies: Iterable[Body]) -> None:
         """Fetch the large values that `bodies` refer to, and cache only those values."""
-        wanted = {body for body in bodies if isinstance(body, BlobRef)}
+        wanted = set(references(bodies))
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area
         pieces = {one: self._keys.pieces(area, one) for one in wanted - self._values.keys()}
@@ -148,6 +150,8 @@ class Snapshot:
             self._values[one] = b"".join(found.pop(key).value or b"" for key in keys)
 
     def bytes_of(self, body: Body) -> bytes:
+        if isinstance(body, SplitValue):
+            return b"".join((body.header, *map(self.bytes_of, body.parts), body.tail))
         return self._values[body] if isinstance(body, BlobRef) else body
 
     async def report_missing(self, what: str) -> NoReturn:

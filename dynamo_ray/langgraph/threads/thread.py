@@ -30,6 +30,12 @@ class State(NamedTuple):
 
     head: Head
     version: int
+    size: int = 0  # of the encoded head
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the next commit moves entries from the head to pages."""
+        return self.size > paging.FLUSH_BYTES and bool(paging.divide(self.head)[1])
 
 
 def random_name() -> str:
@@ -55,7 +61,7 @@ class Thread:
     async def read(self) -> State:
         found = await self.connection.get(self.keys.head)
         head = self.empty_head() if found.value is None else decode_head(found.value)
-        return State(head, found.version)
+        return State(head, found.version, len(found.value or b""))
 
     def snapshot(self, head: Head, namespace: str | None = None) -> Snapshot:
         return Snapshot(self.connection, self.keys, head, namespace)
@@ -79,7 +85,7 @@ class Thread:
         Returns the thread's state afterwards. The caller must look at it to learn whether the
         change was made, because a repeated request can conflict with its own first attempt.
         """
-        flushed, items = paging.flush(state.head, self.keys)
+        flushed, items = paging.flush(state.head, self.keys) if state.is_full else (state.head, {})
         head = change(flushed)
         if head.page_area != flushed.page_area:
             items = {}
@@ -87,12 +93,12 @@ class Thread:
             items |= self.keys.split(head.value_area, large, value)
         if head.value_area == flushed.value_area:
             await self._renew_data(state.head)
-        await self.store(items, head)
-        version = await self.connection.put_if(
-            self.keys.head, encode_head(head), state.version, head.ttl_s
-        )
+        if items:
+            await self.store(items, head)
+        encoded = encode_head(head)
+        version = await self.connection.put_if(self.keys.head, encoded, state.version, head.ttl_s)
         if version is not None:
-            return State(head, version)
+            return State(head, version, len(encoded))
         return await self.collect_garbage() if items else await self.read()
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:

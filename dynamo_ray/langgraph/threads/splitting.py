@@ -1,0 +1,86 @@
+"""Pure functions that split a long serialized list, so that checkpoints share its unchanged parts.
+
+The parts' sizes are the powers of two that add up to the list's size, largest first. So a list has
+a logarithmic number of parts, and as it grows, each byte is stored a logarithmic number of times.
+Parts are compared by their bytes, so no kind of edit is missed. A checkpoint names all its parts
+and uses each in full: it is read without its ancestors, and keeps no removed item in memory.
+
+Readers only join the parts, so the limits below are not part of the stored format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+
+from dynamo_ray.langgraph.threads.records import BlobRef, Body, SplitValue, length_of
+
+HEADER_BYTES = 32  # these hold the list's length, which changes with each new item
+SMALLEST_PART_BYTES = 1024
+MAX_PARTS = 12  # a list with so many is split anew at its next change
+DIGEST_BYTES = 16
+# These two bound the size of a checkpoint's entry, which must fit in the thread's head.
+MAX_LISTS = 16
+TAIL_BYTES = 8 * 1024  # for all lists together
+
+
+def split_lists(
+    channels: Mapping[str, Body],
+    lists: Sequence[str],
+    parent: Mapping[str, Body],
+    writes_page: bool,
+) -> dict[str, Body]:
+    """Return a checkpoint's large `channels`, with the changed `lists` sharing `parent`'s parts.
+
+    New parts cost a request, unless the commit `writes_page` anyway. So until then, new items stay
+    in the checkpoint's entry if they fit.
+    """
+    names = [name for name, body in channels.items() if isinstance(body, SplitValue)]
+    names += [name for name in lists if name in parent]
+    del names[MAX_LISTS:]
+    bodies = dict(channels)
+    for name in names:
+        room = max(0 if writes_page else TAIL_BYTES // len(names), SMALLEST_PART_BYTES)
+        body = bodies[name]
+        if isinstance(body, bytes):
+            bodies[name] = _split(body, parent[name], room)
+        elif isinstance(body, SplitValue) and len(body.tail) > room:
+            # The list is unchanged, and every later checkpoint would repeat its tail.
+            parts, digests = (*body.parts, body.tail), (*body.digests, _digest(body.tail))
+            bodies[name] = SplitValue(body.header, parts, digests, b"")
+    return bodies
+
+
+def _split(value: bytes, old: Body, room: int) -> Body:
+    """Split `value`, reusing the parts of `old`, and leaving a tail of at most `room` bytes."""
+    header, rest = value[:HEADER_BYTES], memoryview(value)[HEADER_BYTES:]
+    parts, digests = _shared_parts(rest, old)
+    if not parts and len(value) <= length_of(old):  # replaced rather than extended
+        return value
+    end = sum(map(length_of, parts))
+    if len(rest) - end > room or len(parts) >= MAX_PARTS:
+        end = count = 0
+        while (left := len(rest) - end) >= SMALLEST_PART_BYTES:
+            size = 1 << (left.bit_length() - 1)
+            if count == len(parts) or length_of(parts[count]) != size:
+                part = bytes(rest[end : end + size])
+                parts[count:], digests[count:] = [part], [_digest(part)]
+            end, count = end + size, count + 1
+        del parts[count:], digests[count:]
+    return SplitValue(header, tuple(parts), tuple(digests), bytes(rest[end:]))
+
+
+def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
+    """Return the leading parts of `old` with which `rest` begins, and their digests."""
+    if not isinstance(old, SplitValue):
+        return [], []
+    count = 0
+    for size, digest in zip(map(length_of, old.parts), old.digests, strict=True):
+        if _digest(rest[:size]) != digest:
+            break
+        rest, count = rest[size:], count + 1
+    return list(old.parts[:count]), list(old.digests[:count])
+
+
+def _digest(part: bytes | memoryview) -> bytes:
+    return hashlib.sha256(part).digest()[:DIGEST_BYTES]
