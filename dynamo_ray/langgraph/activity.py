@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.base.id import uuid6
 
+from dynamo_ray.langgraph.chains import Chain
 from dynamo_ray.langgraph.connection import Work
 from dynamo_ray.langgraph.threads.thread import Thread
 from dynamo_ray.process import runtime
@@ -31,7 +32,7 @@ _activities: WeakValueDictionary[tuple[int, bytes], Activity] = WeakValueDiction
 
 def id_for_now() -> str:
     """Return a fresh checkpoint id for use as a timestamp, since these ids sort by time."""
-    return empty_checkpoint()["id"]
+    return str(uuid6(clock_seq=-2))  # as in `empty_checkpoint`
 
 
 class Activity:
@@ -39,6 +40,7 @@ class Activity:
 
     def __init__(self) -> None:
         self.latest_run = ""  # the id of the graph's run that began last
+        self._graphs: set[Chain] = set()  # those that may have queued writes
         self._writes: set[object] = set()
         self._callers: set[object] = set()  # asynchronous ones that have not got their result yet
         self._turns: set[asyncio.Task[None]] = set()  # those that are ending
@@ -49,6 +51,11 @@ class Activity:
     def of(cls, thread: Thread) -> Activity:
         # A forked child must not wait for its parent's writes.
         return _activities.setdefault((os.getpid(), thread.keys.head), cls())
+
+    def begin_run(self, run_id: str, graph: Chain) -> None:
+        self.latest_run = run_id
+        self._graphs -= {one for one in list(self._graphs) if one.has_returned}
+        self._graphs.add(graph)
 
     def write(self, thread: Thread, work: Work[T]) -> T:
         self._writes.add(work)
@@ -73,7 +80,7 @@ class Activity:
 
     def settle(self, thread: Thread) -> None:
         """Wait until the writes that were made before this call are stored."""
-        if self._writes or self._gap_left_s() > 0:
+        if self._writes or (self._gap_left_s() > 0 and self._may_have_queued_writes()):
             connection = thread.connection
             connection.run(self._settle(connection.sleep, lambda: set(self._writes)))
 
@@ -91,7 +98,8 @@ class Activity:
         return task
 
     async def await_writes(self) -> None:
-        await self._settle(_sleep_on_loop, lambda: self._writes | self._callers)
+        if self._writes or self._callers or self._may_have_queued_writes():
+            await self._settle(_sleep_on_loop, lambda: self._writes | self._callers)
 
     async def _settle(
         self, sleep: Callable[[float], Awaitable[None]], pending: Callable[[], set[object]]
@@ -116,6 +124,10 @@ class Activity:
                 burst_ends = runtime.monotonic() + BURST_S
             elif began >= burst_ends:
                 return
+
+    def _may_have_queued_writes(self) -> bool:
+        # A graph waits for all its writes before it returns.
+        return not all(one.has_returned for one in list(self._graphs))
 
     def _gap_left_s(self) -> float:
         if not self.latest_run:  # only a graph has a queue of writes

@@ -26,6 +26,7 @@ class Chain:
     graph: Chain | None = None  # if it is a node, or a task of the functional API
     namespace: str | None = None  # likewise
     is_running: bool = True
+    has_returned: bool = False  # it has ended without an error or a cancellation
     is_graph: bool = False  # known once it has called a checkpointer
     is_unreported: bool = False  # a graph whose id is not known before its first node starts
 
@@ -59,10 +60,11 @@ class Watcher(BaseCallbackHandler):
 
     def on_chain_end(self, *_: Any, run_id: UUID, **__: Any) -> None:
         if chain := _running.pop(run_id, None):
-            chain.is_running = False
+            chain.is_running, chain.has_returned = False, True
 
     def on_chain_error(self, *_: Any, run_id: UUID, **__: Any) -> None:
-        self.on_chain_end(run_id=run_id)
+        if chain := _running.pop(run_id, None):
+            chain.is_running = False
 
 
 WATCHER = Watcher()

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import copy_context
 from typing import Any, TypeVar
 
@@ -36,7 +36,8 @@ from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, T]
-Lock = Callable[[], AbstractAsyncContextManager[Any]]
+Lock = AbstractAsyncContextManager[Any]
+Timer = tuple[Callable[[], Awaitable[object]], Callable[[], object]]
 
 RETRY_S = 30.0  # long enough for a cluster to get over the loss of a node or a coordinator
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 1.0
@@ -184,7 +185,11 @@ class ExactConnection(ABC):
 
     @abstractmethod
     def new_lock(self) -> Lock:
-        """Return a lock to be used as `async with lock():`."""
+        """Return a lock to be used as `async with lock:`."""
+
+    @abstractmethod
+    def new_timer(self, seconds: float) -> Timer:
+        """Return a function that sleeps for `seconds`, and one that ends that sleep early."""
 
     @abstractmethod
     async def acquire(self, lock: LockDriver) -> None:
@@ -202,6 +207,19 @@ class ExactConnection(ABC):
 
     @abstractmethod
     async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]: ...
+
+
+class BlockingLock:
+    """A lock for `async with` that blocks its Python thread instead of suspending."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> None:
+        self._lock.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()
 
 
 class BlockingConnection(ExactConnection):
@@ -234,14 +252,16 @@ class BlockingConnection(ExactConnection):
         return stopped.set
 
     def new_lock(self) -> Lock:
-        lock = threading.Lock()
+        return BlockingLock()
 
-        @asynccontextmanager
-        async def hold() -> AsyncIterator[None]:
-            with lock:
-                yield
+    def new_timer(self, seconds: float) -> Timer:
+        lock = threading.Lock()  # much cheaper than an Event
+        lock.acquire()
 
-        return hold
+        async def sleep() -> None:
+            lock.acquire(timeout=seconds)
+
+        return sleep, lock.release
 
     async def acquire(self, lock: LockDriver) -> None:
         acquire_blocking(lock, self.client._raw.exact)
@@ -292,8 +312,11 @@ class AsyncConnection(ExactConnection):
         return self._start(loop()).cancel
 
     def new_lock(self) -> Lock:
-        lock = asyncio.Lock()
-        return lambda: lock
+        return asyncio.Lock()
+
+    def new_timer(self, seconds: float) -> Timer:
+        woken = asyncio.get_running_loop().create_future()
+        return lambda: asyncio.wait([woken], timeout=seconds), woken.cancel
 
     async def acquire(self, lock: LockDriver) -> None:
         await lock.acquire(self.client._raw.exact)

@@ -56,6 +56,7 @@ class Waiting:
     entry: Entry
     is_direct: bool = False  # it comes from the program itself, and not from LangGraph
     is_done: bool = False
+    wake: Callable[[], object] | None = None  # ends its caller's wait for the step's checkpoint
 
 
 class GraphRun:
@@ -97,7 +98,8 @@ class GraphRun:
     def begin(self, graph: Chain) -> GraphRun:
         """Register this run as started, on behalf of the graph execution `graph`. Return self."""
         self._graph = graph
-        self._driver, self.activity.latest_run = ref(_current_driver()), self._id
+        self._driver = ref(_current_driver())
+        self.activity.begin_run(self._id, graph)
         _graph_runs[self._id], self._predecessor = self, _last_begun.get()
         _last_begun.set(self._id)
         return self
@@ -244,11 +246,13 @@ class GraphRun:
             last = self._enqueue(Waiting(entry, is_direct))
         # With delta channels, LangGraph holds the checkpoint back until the writes are stored.
         if is_from_graph and may_end_step and not self._has_delta_channels:
-            async with self._committing():  # the next checkpoint comes only after the previous one
-                is_done = last.is_done
-            if not is_done:
-                await self.thread.connection.sleep(LINGER_S)
-        await self._commit_through(last)
+            async with self._committing:  # the next checkpoint comes only after the previous one
+                if last.is_done:
+                    return
+                sleep, last.wake = self.thread.connection.new_timer(LINGER_S)
+            await sleep()
+        if not last.is_done:
+            await self._commit_through(last)
 
     def _enqueue(self, *waiting: Waiting) -> Waiting:
         if self._failure is not None:
@@ -257,7 +261,7 @@ class GraphRun:
         return waiting[-1]
 
     async def _commit_through(self, last: Waiting) -> None:
-        async with self._committing():
+        async with self._committing:
             while not last.is_done:
                 if self._failure is not None:
                     raise copy.copy(self._failure)
@@ -300,6 +304,8 @@ class GraphRun:
             for entry in stored:
                 waiting = self._queue.popleft()
                 waiting.entry, waiting.is_done = entry, True
+                if waiting.wake is not None:
+                    waiting.wake()
         self._state = state
         self._update_heartbeat(stored)
         if not self._has_cleaned_up:

@@ -85,6 +85,8 @@ class Runs:
         if runtime.control is None:
             return None
         with self._mutex:
+            if invocation := self._by_writer.get(runtime.stream_writer, {}).get(thread.id):
+                return invocation
             invocation = self._known(thread, config["configurable"])
             if invocation is None:
                 node, outer = self._calling_node(thread)
@@ -126,8 +128,8 @@ class Runs:
         invocation = self.invocation(thread, config)
         if invocation and invocation.caller and not invocation.caller.is_running:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)
-        if run := self._of_graph(thread, config):
-            return run
+        if invocation := invocation or self._calling_node(thread)[1]:
+            return invocation.run
         read = _read_of(thread)
         if read is not None and (run := read.run) is not None:
             is_made = run.has_made(namespace, child, checkpoint_id, is_from_graph=False)

@@ -112,6 +112,24 @@ def test_next_use_of_a_thread_waits_for_the_pending_writes_of_a_cancelled_run(
 
 
 @pytest.mark.extended
+def test_read_between_two_writes_of_a_cancelled_run_waits_for_the_rest(
+    in_virtual_time, monkeypatch
+):
+    monkeypatch.setattr("dynamo_ray.langgraph.activity.GAP_S", 0.2)
+
+    async def scenario(saver):
+        async def put_later(*args, put=saver.aput):
+            await asyncio.sleep(0.1)
+            return await put(*args)
+
+        saver.aput = put_later
+        graph = chain(saver, says("a"), says("b", 0.15), says("last", 1))
+        await cancel_twice(graph.astream({"log": []}, on(), stream_mode="custom"), "last")
+        assert await read(graph, saver) == {"log": ["a", "b"]}
+
+    in_virtual_time(scenario, prefix="between")
+
+
 def test_turn_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), says("a"), says("last", 1))

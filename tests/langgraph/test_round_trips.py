@@ -1,10 +1,11 @@
 """The requests that a step needs. In virtual time, the load of the machine cannot change them."""
 
+import asyncio
 from collections import Counter
 
 import pytest
 
-from dynamo_ray.langgraph import UnreadableDataError
+from dynamo_ray.langgraph import UnreadableDataError, activity, run
 from dynamo_ray.langgraph.threads import page_listing
 from tests.langgraph.harness import (
     Log,
@@ -52,6 +53,22 @@ def test_large_values_add_one_batch_request_to_a_graph_step(in_virtual_time):
 
 def test_graph_step_with_a_delta_channel_costs_at_most_two_write_requests(in_virtual_time):
     assert count_requests(in_virtual_time, "sync", delta_log())["put"] <= 2 * STEPS + 3
+
+
+def test_invocations_in_a_row_wait_for_no_timer(in_virtual_time, monkeypatch):
+    monkeypatch.setattr(run, "LINGER_S", 10)
+    monkeypatch.setattr(activity, "GAP_S", 10)
+
+    async def node(state):
+        return {"log": ["."]}
+
+    async def scenario(saver):
+        _kept_alive = activity.Activity.of(saver._threads.named("t"))
+        async with asyncio.timeout(5):
+            for _ in range(2):
+                await chain(saver, node).ainvoke({"log": []}, on(), durability="sync")
+
+    in_virtual_time(scenario, prefix="no timer")  # apart from other tests' cancelled runs
 
 
 async def write_pages(saver, count):

@@ -22,6 +22,7 @@ from langgraph.types import Command, Send, interrupt
 import dynamo_ray
 from dynamo_ray import BadRequestError
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
+from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import (
     DURABILITIES,
@@ -331,3 +332,14 @@ def test_store_with_a_blocking_client_shares_items_between_langgraph_threads(sav
     graph.invoke({"log": ["tea"]}, on("t"))
     assert asyncio.run(graph.ainvoke({"log": ["rye"]}, on("u"))) == {"log": ["rye", "rye", "tea"]}
     assert asyncio.run(store.aget(("users", "ann"), "tea")).value == {"seen": True}
+
+
+@pytest.mark.timeout(60)
+def test_blocking_invocations_in_a_row_wait_for_no_timer(saver, monkeypatch):
+    monkeypatch.setattr("dynamo_ray.langgraph.activity.GAP_S", 100)
+    _kept_alive = Activity.of(saver._threads.named("t"))
+    for _ in range(2):
+        chain(saver, "a").invoke({"log": []}, on())
+    sleep, wake = saver._connection.new_timer(100)
+    wake()
+    saver._connection.run(sleep())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.errors import BadRequestError
@@ -23,6 +24,8 @@ DATA_LIFETIME, RENEWAL_INTERVAL = 2.0, 0.5
 # A run that was paused may write pieces after its epoch has ended, so several later runs look.
 WATCHED_EPOCHS = 4
 LISTED_THREADS = 100
+
+_keys_of = lru_cache(maxsize=256)(ThreadKeys)  # each call of the checkpointer needs them
 
 
 class State(NamedTuple):
@@ -49,7 +52,7 @@ class Thread:
         self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
     ) -> None:
         self.connection, self.id, self.ttl_s = connection, thread_id, ttl_s
-        self.keys = ThreadKeys(prefix, thread_id)
+        self.keys = _keys_of(prefix, thread_id)
         self._renewed = "", 0.0  # a value area, and until when its keys need no renewal
 
     def is_same(self, other: Thread) -> bool:
