@@ -15,7 +15,6 @@ conditional-commands).
 
 from __future__ import annotations
 
-from collections import deque
 from operator import attrgetter
 from typing import NamedTuple
 from zlib import crc32
@@ -58,7 +57,7 @@ class KeyQueue:
     __slots__ = ("jobs", "open_rows")
 
     def __init__(self) -> None:
-        self.jobs: deque[Job] = deque()
+        self.jobs: list[Job] = []
         self.open_rows = 0
 
 
@@ -159,11 +158,7 @@ class Scheduler:
     def _begin_turn(self, key: bytes) -> None:
         queue = self._writers[key]
         assert queue.jobs and not queue.open_rows  # turns on one key never overlap
-        if len(queue.jobs) <= MAX_JOBS_PER_TURN:
-            jobs = list(queue.jobs)
-            queue.jobs.clear()
-        else:
-            jobs = [queue.jobs.popleft() for _ in range(MAX_JOBS_PER_TURN)]
+        jobs, queue.jobs = queue.jobs[:MAX_JOBS_PER_TURN], queue.jobs[MAX_JOBS_PER_TURN:]
         rows = self._all_without_read(key, jobs)
         if rows is None:
             queue.open_rows = 1
@@ -338,7 +333,7 @@ class Scheduler:
 
     def _requeue(self, row: Row) -> None:
         if row.holds_key:
-            self._writers[row.key].jobs.extendleft(reversed(row.jobs))
+            self._writers[row.key].jobs[:0] = row.jobs
             self._release(row.key)
         else:
             self._gets.rows.append(row)
