@@ -178,6 +178,15 @@ class ExactOwner:
             reply = None if isinstance(request, Accept) else CORRUPT  # it may have accepted
         return self.route_local(self._on_reply(node, request, reply, now_ms))
 
+    def on_accepted(
+        self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
+        """Count a reply to an Accept. The effects include this node's messages to itself."""
+        if self._remover.has_sent(request):
+            self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
+            return self._remover.on_accepted(node, request, reply)
+        return self.proposer.on_accepted(node, request, reply, now_ms)
+
     def on_synced(self, position: int) -> list[Effect]:
         if self._founded_at is not None and position >= self._founded_at:
             self.acceptor.founding.clear()
@@ -234,10 +243,7 @@ class ExactOwner:
         self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         if isinstance(request, Accept):
-            if self._remover.has_sent(request):
-                self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
-                return self._remover.on_accepted(node, request, reply)
-            return self.proposer.on_accepted(node, request, reply, now_ms)
+            return self.on_accepted(node, request, reply, now_ms)
         if isinstance(request, RecoverRegisters):
             if self._spare.has_sent(request):
                 return [*self._spare.on_peer(request, reply)]

@@ -207,6 +207,18 @@ static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+/* signal(): like `receive`, for the signal of a thread. */
+static PyObject *conn_signal(InlineConnection *conn, PyObject *Py_UNUSED(unused)) {
+    InlineServer *server = conn->server;
+    if (server->is_busy)
+        return PyErr_Format(PyExc_TypeError, "signal() must not be called while input is handled");
+    server->is_busy = true;
+    int rc = serve_event(conn);
+    bool ok = rc >= 0 && server_flush(server);
+    server->is_busy = false;
+    return ok ? PyBool_FromLong(rc) : NULL;
+}
+
 /* InlineConnection(server, connection, write=None, cipher=None): see BorrowedSocket. */
 static PyObject *conn_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     PyObject *server, *connection, *write = Py_None, *cipher = Py_None;
@@ -254,6 +266,8 @@ static void conn_dealloc(InlineConnection *conn) {
 static PyMethodDef conn_methods[] = {
     {"bind", (PyCFunction)conn_bind, METH_VARARGS, "Set the fast path that handles the input."},
     {"receive", (PyCFunction)conn_receive, METH_O, "Handle bytes that the connection received."},
+    {"signal", (PyCFunction)conn_signal, METH_NOARGS,
+     "Handle a thread's signal, or return False if Python must do it."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -100,7 +100,7 @@ class InlineWrites:
         if owner is None or not self._keys.may_log_directly or self._log.node.has_exact_effects:
             return None
         proposer, registers = owner.proposer, owner.registers
-        events = owner.on_operate, proposer.on_accept, proposer.on_accepted, registers.on_synced
+        events = owner.on_operate, proposer.on_accept, owner.on_accepted, registers.on_synced
         outputs = self._on_answer, self._peers, self._registers.unwritten, list[Effect]()
         return BorrowedOwner(self, self._me, *events, *outputs, registers.touched, self._timeout_ms)
 
@@ -109,8 +109,8 @@ class InlineWrites:
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
         """Take over from the C code. `end` is the log's new end, as `take_back_log` takes it."""
+        self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
-        self._registers.take_back_log(log, *end)
         self._log.perform(self._log.node.on_exact_effects(deferred))
 
 

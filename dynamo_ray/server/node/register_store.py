@@ -132,7 +132,8 @@ class RegisterStore:
 
     def lend_log(self, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
         """Hand the log to the C code for about `max_bytes`, or return None if Python needs it."""
-        return (log := self._plain_log()) and self._appends.lend(log, max_bytes, bind)
+        log = self._plain_log()
+        return None if log is None else self._appends.lend(log, max_bytes, bind)
 
     def take_back_log(self, borrowed: BorrowedVoteLog | None, *end: int) -> None:
         """Record what the C code has logged, if it has borrowed the log, and write what is left."""
@@ -204,7 +205,10 @@ class RegisterStore:
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 
     def _start_append(self, batch: list[PersistVotes]) -> bool:
-        return (log := self._plain_log()) is not None and self._appends.start(log, batch)
+        try:
+            return (log := self._plain_log()) is not None and self._appends.start(log, batch)
+        except Exception as error:
+            end_process(error)  # for the same reason as in `_append`
 
     def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
         try:

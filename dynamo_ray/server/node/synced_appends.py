@@ -19,7 +19,7 @@ from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.log import BorrowedLog
 
 if TYPE_CHECKING:
-    from dynamo_ray.native._compiled import InlineConnection, SyncThread
+    from dynamo_ray.native._compiled import InlineConnection, Library, SyncThread
 
 Bind = Callable[["InlineConnection"], None]  # makes the node's C code handle replies or signals
 SyncResult = tuple[bool, int, float]  # whether all was written, the fsync's errno, its seconds
@@ -98,15 +98,14 @@ class SyncedAppends:
     def _prepare(self, log: DurableLog, max_bytes: int) -> tuple[SyncThread, BorrowedLog] | None:
         """Return the thread and the end of `log`, or None if the thread cannot append there."""
         tail = log.store.lend_log(max_bytes, 0)
-        if tail is None or tail.fd < 0 or (thread := self._thread or self._open()) is None:
+        if tail is None or not has_descriptor(tail):
             return None
         self._log = log
-        return thread, tail
+        thread = self._thread or self._open()
+        return None if thread is None else (thread, tail)
 
     def _open(self) -> SyncThread | None:
-        if self._compiled is not None and hasattr(self._compiled, "SyncThread"):
-            with suppress(OSError):  # the process has run out of threads or file descriptors
-                self._thread = self._compiled.SyncThread()
+        self._thread = None if self._compiled is None else new_thread(self._compiled, self._log)
         if self._thread is not None:
             self._loop: Any = asyncio.get_running_loop()
             self._loop.add_reader(self._thread.event, self._on_signal)
@@ -137,3 +136,17 @@ class SyncedAppends:
         log.appended, log.last_fsync_s = records[-1].position, results[-1][2]
         for _, _, seconds in results:
             log.fsyncs.observe(seconds)
+
+
+# The simulator replaces these two functions, because its files have no descriptors.
+
+
+def has_descriptor(tail: BorrowedLog) -> bool:
+    return tail.fd >= 0
+
+
+def new_thread(compiled: Library, log: DurableLog) -> SyncThread | None:
+    """Start the thread that will append to `log`, or return None if that is not possible."""
+    with suppress(OSError):  # the process has run out of threads or file descriptors
+        return compiled.SyncThread() if hasattr(compiled, "SyncThread") else None
+    return None

@@ -11,8 +11,9 @@ from typing import Any
 
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.membership.levels import LATEST
-from dynamo_ray.core.messages.effects import Persist, PersistVotes
+from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
@@ -21,9 +22,8 @@ from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
-from dynamo_ray.server.node import feature_gate, log_driver, snapshots
+from dynamo_ray.server.node import feature_gate, log_driver, snapshots, synced_appends
 from dynamo_ray.server.node import server as nodes
-from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -74,6 +74,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
 
     patches.wrap(nodes, "compiled_node")(if_native)
     patches.wrap(coordinators, "fast_path_for")(if_native)
+    patches.set(synced_appends, has_descriptor=partial(if_native, lambda tail: True))
     patches.set(nodes, NodeFastPath=_fast_path(cluster))
 
 
@@ -91,7 +92,7 @@ def _report_events(patches: Patches, cluster: Hosts) -> None:
 
     patches.wrap(Node, "on_published")(partial(report, "published"))
     patches.wrap(Node, "on_granted")(partial(report, "granted"))
-    patches.wrap(Node, "on_votes_synced")(partial(report, "voted"))
+    patches.wrap(Registers, "on_synced")(partial(report, "voted"))
     patches.wrap(RegisterStore, "begin")(partial(report, "noted"))
 
 
@@ -113,11 +114,12 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
 
-    @patches.wrap(ExactKeyDriver, "persist")
-    def persist(original: Any, self: ExactKeyDriver, record: PersistVotes) -> None:
+    @patches.wrap(Registers, "put")
+    def put(original: Any, *args: Any) -> Any:
+        record = original(*args)
         if cluster.plan.is_mixed:
             witness_of(_current_node(cluster)).check_votes(record)
-        original(self, record)
+        return record
 
     @patches.wrap(Housekeeping, "check_usage")
     def check_usage(original: Any, self: Housekeeping, now_s: float) -> None:

@@ -12,8 +12,9 @@ from unittest.mock import patch
 from dynamo_ray.client import arguments
 from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
-from dynamo_ray.server.node import housekeeping
+from dynamo_ray.server.node import housekeeping, synced_appends
 from dynamo_ray.sim.virtual.computers import Computer, open_folder
+from dynamo_ray.sim.virtual.sync_thread import SimulatedSyncThread
 from dynamo_ray.sim.virtual.threads import Answer, Event, Lock, call_in_loop
 from dynamo_ray.sim.virtual.world import EPOCH_S, Executor, KilledError, Process, World
 from dynamo_ray.storage import disk as disks
@@ -54,6 +55,9 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
         # The resource usage of the real process would make runs non-deterministic.
         patches.set(process_metrics.ProcessMetrics, metrics=lambda self: {})
         patches.set(encryption, _known={})
+        patches.set(
+            synced_appends, new_thread=lambda _, log: SimulatedSyncThread(_running(world), log)
+        )
         if computers is not None:
             patches.set(disks, disk_at=lambda path: open_folder(computers, _running(world), path))
             patches.set(disks, boot_id=lambda: computers[_running(world).host].boot_id())

@@ -260,6 +260,8 @@ class Process(asyncio.AbstractEventLoop):
         self.inline_server: Any = None
         """The C server that handles network input without asyncio callbacks, or None if unused."""
         self.is_serving_inline = False
+        self._readers: dict[int, Callable[[], None]] = {}
+        self._signals: dict[int, Any] = {}
 
     def use_inline_serving(self) -> None:
         """Pass the input of future connections directly to the C fast path, if it is compiled."""
@@ -273,8 +275,25 @@ class Process(asyncio.AbstractEventLoop):
             )
         return stream.inline
 
+    def signal_inline(self, fd: int) -> Any:
+        compiled = module()
+        assert compiled is not None
+        self._signals[fd] = compiled.InlineConnection(self.inline_server, None)
+        return self._signals[fd]
+
     def close_inline(self, inline: Any, fd: int) -> None:
         inline.is_closed = True
+        self._signals.pop(fd, None)
+
+    def on_signal(self, fd: int) -> None:
+        """Pass a thread's signal to the C code, or else to the reader of `fd`."""
+        if fd in self._signals and self._signals[fd].signal():
+            self.is_serving_inline = True
+        elif fd in self._readers:
+            self.end_inline_serving()
+            self._readers[fd]()
+
+    on_signal.is_served_inline = True  # type: ignore[attr-defined]
 
     def end_inline_serving(self) -> None:
         self.is_serving_inline = False
@@ -337,6 +356,12 @@ class Process(asyncio.AbstractEventLoop):
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
         return self.world.at(when - self.monotonic_offset_s, self, callback, *args, context=context)
+
+    def add_reader(self, fd: int, callback: Callable[[], None]) -> None:
+        self._readers[fd] = callback
+
+    def remove_reader(self, fd: int) -> None:
+        del self._readers[fd]
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
