@@ -87,8 +87,8 @@ class BulkProposer(Proposer):
     ) -> list[Effect]:
         self.now_ms = now_ms
         is_usual = message.keys and not (refused or message.again) and now_ms < expires_ms
-        out = self._begin_bulk(to, message, expires_ms) if self.is_enabled and is_usual else []
-        return out or super().on_operate(to, message, expires_ms, now_ms, refused)
+        out = self._begin_bulk(to, message, expires_ms) if self.is_enabled and is_usual else None
+        return super().on_operate(to, message, expires_ms, now_ms, refused) if out is None else out
 
     def on_accept(self, to: ReplyTo, message: Accept, now_ms: int) -> list[Effect]:
         """Vote on any owner's bulk round, and reply to `to` once the votes are fsynced."""
@@ -130,20 +130,20 @@ class BulkProposer(Proposer):
                 out += self._abandon(id_)
         return out + super().on_tick(now_ms, unreachable)
 
-    def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect]:
-        """Begin a request with a bulk round, or return [] if no operation qualifies for one."""
+    def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect] | None:
+        """Begin a request with a bulk round, or return None if no operation qualifies for one."""
         me, quorum, now_ms = self._me, self.quorum, self.now_ms
         owners = self._ring.owners(message.partitions[0])
         others = [node for node in owners if node != me and node not in self._unreachable]
         if len(others) + 1 < quorum or me not in owners:
-            return []
+            return None
         conditional = self.next_ballot(b"") if quorum <= 2 else b""
         following = self.next_ballot(b"")
         keys = self._prepared, self._rounds, self._in_bulk
         state = ProposerState(*keys, conditional, following, now_ms, self.wall_ms, self._page_bytes)
         proposals = self.rules.propose(self._acceptor, message, _unique_rows(message.keys), state)
         if not proposals:
-            return []
+            return None
         columns = zip(*proposals, strict=True)
         rows, places, prepared, *sent, versions, values, left_ms, clocks = columns
         accept = Accept(following, *sent)

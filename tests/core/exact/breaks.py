@@ -516,3 +516,4 @@ bulk_break(
 bulk_break(
     "queued operations follow a round", BulkProposer._finish, "if self._queues:", "if False:"
 )
+bulk_break("a request is begun once", BulkProposer.on_operate, "out is None", "not out")

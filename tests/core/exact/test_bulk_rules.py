@@ -529,6 +529,24 @@ def restarted_owner_votes_again(s: BulkStage) -> bool:
     return 2 in holders(s)
 
 
+@scenario("a request is begun once", n=1)
+def only_owner_refuses_its_prepared_ballot(s: BulkStage) -> bool:
+    """The round begins without any I/O, because the refusal waits for an earlier fsync."""
+    s.put(0, b"1")
+    node, s.slow_disks = s.nodes[0], {0}
+    rows = node.owner.acceptor.promise_for_all(
+        0, make_ballot(initial_acceptor_ids(1), HIGH, node.node)
+    )
+    node.do([node.owner.registers.put(rows)])
+    s.send(0, b"k")
+    s.go(5)
+    replies, s.slow_disks = [], set()
+    s.answer = lambda node, to, reply: replies.append(reply.values)
+    node.sync(node.log[-1].position)
+    s.go()
+    return replies == [[b"2"]]
+
+
 def passes(rule: str) -> bool:
     how, n = SCENARIOS[rule]
     stage = BulkStage(n)
