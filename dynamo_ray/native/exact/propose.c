@@ -103,6 +103,7 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
         return NULL;
     const Content before = after_expiry(held, age_ms), *after = &written.content;
     if (!apply_write(&before, &write, &written)) return NULL;
+    if (after->version < held.version) return NULL; /* it has overflowed */
 
     PyObject *prepared = PyDict_GetItem(proposer->prepared, place);
     PyObject *ballot = prepared_ballot(prepared, own);

@@ -1,0 +1,248 @@
+"""Deliberate bugs in the C rules for bulk rounds, and a build that can switch each of them on.
+
+A mutant replaces one expression. If its text is not unique, the expression stands in backticks
+within its context. Checks that guard memory are made stricter, so that no mutant crashes the tests.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shlex
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.native import sources
+
+NATIVE = Path(sources.__file__).parent
+Mutant = tuple[str, str, str]  # file, old text, new text
+# By file: an expression, and its replacements.
+CHANGES: dict[str, list[tuple[str, ...]]] = {
+    "content.c": [
+        ("bytes.size < CONTENT_HEAD", "bytes.size <= CONTENT_HEAD"),
+        ("(head[0] & ~CONTENT_NO_MARGIN) == CONTENT_HAS_VALUE", "head[0]", "head[0] == 1"),
+        ("bytes.size < end", "bytes.size <= end"),
+        ("`head[0]` || bytes.size", "0"),
+        ("bytes.size != end", "bytes.size < end"),
+        ("head[0] & CONTENT_NO_MARGIN", "0", "1"),
+        ("head[0] = `value.ptr`", "value.size ? value.ptr : NULL"),
+        ("content->version + 1", "content->version"),
+        (".forgotten = `content->forgotten`", "NO_ID"),
+        ("content.has_no_margin", "0", "1"),
+        ("content.value.ptr != NULL", "1"),
+        ("(double)age_ms > end_ms", "0", "age_ms >= end_ms", "age_ms > end_ms + 1"),
+        ("ID_CLIENT_SIZE", "ID_CLIENT_SIZE - 1", "ID_CLIENT_SIZE + 3"),
+        ("done.ptr + end - CONTENT_ENTRY", "done.ptr + done.size - end"),
+        ("Py_MIN(`read_u64(entry)`", "0"),
+        ("compare_ids(content->done.ptr + at, id) == 0", "0"),
+        ("compare_ids(id, content->forgotten) <= `0`", "-1"),
+        ("compare_ids(id, content->forgotten) <= 0", "!compare_ids(id, content->forgotten)"),
+        ("`read_u64(id)` < settled_ms", "read_u64(id) - 1", "read_u64(id) + 1"),
+        ("Py_MIN(`began_ms`", "UINT64_MAX"),
+        ("Py_MAX(write->settled_ms, stored_ms)", "write->settled_ms", "stored_ms"),
+        ("Py_MIN(before_ms, UINT32_MAX)", "before_ms"),
+        ("(uint64_t)sum", "0"),
+        ("(one > other) - (one < other)", "0"),
+        ("content->done.size <= CONTENT_ENTRY", "0", "content->done.size <= 2 * CONTENT_ENTRY"),
+        ("`times[count]` >= settled_ms", "times[count] + 1"),
+        ("(count - 1) / 2", "count / 2", "0"),
+        ("Py_MIN(agreed_ms, ID_RETENTION_MS)", "ID_RETENTION_MS"),
+        ("compare_ids(written->forgotten, content->forgotten) > 0", "0", "1"),
+        ("read_u64(open[i]) < oldest_ms", "0", "read_u64(open[i]) <= oldest_ms"),
+        ("condition >= 0", "condition > 0"),
+        ("held.ptr != NULL ? content->version : 0", "content->version", "condition"),
+        ("return `held.ptr != NULL`;", "1", "held.size"),
+        ("held.size <= 1", "held.size < 1", "held.size <= 2"),
+        ("held.size < `EXACT_MAX_DIGITS`", "EXACT_MAX_DIGITS - 1", "EXACT_MAX_DIGITS + 1"),
+        ("held.ptr[0] == '-'", "0", "1"),
+        ("held.ptr == NULL", "1"),
+        ("content->done.size == 0", "0"),
+        ("|| `is_unchanged`", "0", "1"),
+        ("text.ptr[0] == '-'", "0"),
+        ("text.size == sign", "0", "text.size == 0"),
+        ("text.size - sign", "text.size", "text.size - sign - 1"),
+        ("text.ptr[at] < `'0'`", "'0' - 1", "'1'"),
+        ("'9'", "'9' + 1", "'8'"),
+        (
+            "__builtin_add_overflow(totals[sign], number, &totals[sign])",
+            "totals[sign] += number, 0",
+        ),
+        ("`held.ptr != NULL` && !add", "1", "held.size"),
+        ("given.size", "given.ptr != NULL"),
+        ("__builtin_sub_overflow(totals[0], totals[1], sum)", "*sum = totals[0] - totals[1], 0"),
+        ("*sum != INT64_MIN", "1"),
+        ("sizeof written->done", "sizeof written->done - CONTENT_ENTRY"),
+        ("write->has_condition", "0"),
+        ("before->value.ptr == NULL", "0", "before->value.size == 0"),
+        ("switch (`write->kind`)", "write->kind == EXACT_RESTORE ? EXACT_PUT : write->kind"),
+        ("write->kind == EXACT_ADD", "0", "1"),
+        ("before->value.ptr != NULL", "0", "1"),
+        ("write->ttl_ms == KEEP_TTL", "0"),
+        ("`after->value.ptr != NULL` && keeps_ttl", "1"),
+        ("before->since", "write->id.ptr"),
+        ("before->has_no_margin", "0"),
+        ("`after->value.ptr != NULL` && write", "1"),
+        ("&& `write->ttl_ms`", "1"),
+        ("write->kind == EXACT_SET", "0", "1"),
+        ("write->kind == EXACT_EXPIRE", "0", "write->kind >= EXACT_EXPIRE"),
+    ],
+    "acceptor.h": [
+        ("object == Py_None", "0", "1"),
+        ("(a.size > b.size) - (a.size < b.size)", "0"),
+        (
+            "ballot.size == ids.size + BALLOT_TAIL_SIZE",
+            "ballot.size >= ids.size + BALLOT_TAIL_SIZE",
+        ),
+        ("memcmp(ballot.ptr, ids.ptr, ids.size) == 0", "1"),
+        ("state->accepted.size", "0", "1"),
+    ],
+    "acceptor.c": [
+        ("!PyList_Check(column)", "1"),
+        ("!PyTuple_Check(column)", "1"),
+        ("PySequence_Fast_GET_SIZE(column) != count", "PySequence_Fast_GET_SIZE(column) > count"),
+        ("rest->size < 2", "rest->size <= 2"),
+        ("rest->size - 2 < read_u16(rest->ptr)", "rest->size - 2 <= read_u16(rest->ptr)"),
+        ("as_slice, `&state->promised`", "&id"),
+        (".version = `version`", "0"),
+        (".forgotten = `id.ptr`", "NO_ID"),
+        ("PyBytes_GET_SIZE(key) == 0", "0"),
+        ("PyDict_Contains(acceptor->voting, partition) != 1", "0"),
+        ("PySet_Contains(acceptor->closed, partition) != 0", "0"),
+        ("compare_ballots(state->promised, least) < 0", "0", "least.size"),
+        ("!PyTuple_CheckExact(timer)", "0"),
+        ("are_equal(since, (Slice){held->since, OPERATION_ID_SIZE})", "1"),
+        ("seen_ms <= now_ms", "1", "seen_ms < now_ms"),
+    ],
+    "propose.c": [
+        ("!overflow", "1"),
+        ("*number <= INT64_MAX", "1"),
+        ("write->id.size == OPERATION_ID_SIZE", "write->id.size > OPERATION_ID_SIZE"),
+        ("return `wall_ms` &&", "1"),
+        ("MAX_AHEAD_MS", "MAX_AHEAD_MS - 1", "MAX_AHEAD_MS + 1"),
+        ("kind == EXACT_PUT", "0"),
+        ("kind == EXACT_SET", "0"),
+        ("kind == EXACT_DELETE", "0"),
+        ("!overwrites", "0"),
+        ("|| `write->has_condition`", "0"),
+        ("write->ttl_ms == KEEP_TTL", "0"),
+        ("compare_ballots(previous, own->accepted) != 0", "0", "1"),
+        ("!has_acceptor_ids(ballot, own->acceptor_ids)", "0"),
+        ("own->promised) > `0`", "-1"),
+        ("compare_ballots(slice_of(ballot), own->reserved) <= 0", "1"),
+        ("own->reserved) <= `0`", "-1"),
+        ("is_meta_synced(&proposer->acceptor, place)", "1"),
+        ("new_register(ids, `tail`", "proposer->following"),
+        ("result != Py_True", "result == NULL"),
+        ("compare_ids(after->since, before->since) == 0", "0", "1"),
+        ("after->ttl_ms > passed_ms", "after->ttl_ms >= passed_ms"),
+        ("after->ttl_ms > 0", "0", "1"),
+        ("PySequence_Contains(proposer->in_rounds, place) != 0", "0"),
+        ("PySequence_Contains(proposer->in_bulk, place) != 0", "0"),
+        ("own->accepted.size", "0", "1"),
+        ("&& `!decode_content(own->content, &held)`", "decode_content(own->content, &held), 0"),
+        ("held.ttl_ms", "0", "1"),
+        ("after->version < held.version", "0"),
+        ("write.kind == EXACT_ADD", "0", "1"),
+        ("proposer->conditional.size == 0", "0"),
+        ("before.ttl_ms", "0", "held.ttl_ms"),
+        ("latest_ballot(own)", "base", "own->accepted"),
+        ("read_u64(after->forgotten)", "0"),
+        ("read_u64(write.id.ptr)", "0"),
+        ("PyObject_DelItem(proposer->prepared, place)", "0"),
+        ("self.bytes_left >= 0", "1", "self.bytes_left > 0"),
+    ],
+    "vote.c": [
+        ("ballot.size > 0", "1"),
+        ("read_u64(ballot.ptr + ballot.size - NODE_ID_SIZE) != 0", "0", "1"),
+        ("base.ptr == NULL", "0", "base.size == 0"),
+        ("compare_ballots(ballot, own->promised) >= 0", "1"),
+        ("own->promised) >= `0`", "1"),
+        ("compare_ballots(ballot, own->promised) <= 0", "!compare_ballots(ballot, own->promised)"),
+        ("own->promised) <= `0`", "-1"),
+        ("compare_ballots(latest_ballot(own), base) > 0", "0"),
+        ("latest_ballot(own)", "own->accepted"),
+        ("base) > `0`", "-1"),
+        ("own->accepted.size", "0"),
+        ("own->watermark.version", "0", "own->watermark.version + 1"),
+        ("content->version", "content->version + 1"),
+        ("own->watermark.forgotten", "NO_ID"),
+        ("forgotten) >= `0`", "1"),
+        ("has_acceptor_ids(ballot, own.acceptor_ids)", "ballot.size == own.reserved.size"),
+        ("BALLOT_TAIL_SIZE) < `0`", "1"),
+        (
+            "acceptor_ids, `following`",
+            "(Slice){ballot.ptr + own.acceptor_ids.size, following.size}",
+        ),
+        ("content->value.ptr == NULL", "0"),
+        ("content->ttl_ms == 0", "0"),
+        ("PyDict_DelItem(timers, place)", "0"),
+        ("are_equal(timed, since)", "0", "timer != NULL"),
+        ("following.size != BALLOT_TAIL_SIZE", "following.size < BALLOT_TAIL_SIZE"),
+    ],
+}
+MUTANTS = [
+    (file, old, new) for file, rows in CHANGES.items() for old, *news in rows for new in news
+]
+MODULE = """
+#include "functions.h"
+static long mutant = -1;
+#include "exact/content.c"
+#include "exact/acceptor.c"
+#include "exact/propose.c"
+#define KEYS VOTE_KEYS
+#define PARTITIONS VOTE_PARTITIONS
+#define COLUMNS VOTE_COLUMNS
+#include "exact/vote.c"
+
+struct Names names;
+static PyObject *switch_to(PyObject *module, PyObject *number) {
+    mutant = PyLong_AsLong(number);
+    Py_RETURN_NONE;
+}
+static PyMethodDef functions[] = {{"propose", propose, METH_VARARGS},
+                                  {"accept_all", accept_all, METH_VARARGS},
+                                  {"switch_to", switch_to, METH_O},
+                                  {NULL}};
+static PyModuleDef module = {PyModuleDef_HEAD_INIT, "rules", .m_methods = functions};
+PyMODINIT_FUNC PyInit_rules(void) {
+    names.get = PyUnicode_InternFromString("get");
+    return PyModuleDef_Init(&module);
+}
+"""
+
+
+def mutated(file: str, mutants: Sequence[Mutant]) -> str:
+    """Return a file's text, in which the C variable `mutant` selects an entry of `mutants`."""
+    text = (NATIVE / "exact" / file).read_text()
+    insertions = []
+    for number, (its_file, old, new) in enumerate(mutants):
+        if its_file == file:
+            before, expression, after = old.split("`") if "`" in old else ("", old, "")
+            assert text.count(before + expression + after) == 1, f"{file} must have one {old}"
+            start = text.index(before + expression + after) + len(before)
+            end = start + len(expression)
+            insertions += [(start, -end, f"(mutant == {number} ? ({new}) : ("), (end, 0, "))")]
+    for at, _, inserted in sorted(insertions, reverse=True):  # inner expressions first
+        text = text[:at] + inserted + text[at:]
+    return text
+
+
+def build_rules(folder: Path, mutants: Sequence[Mutant] = ()) -> Any:
+    """Compile and import only the rules. The module's `switch_to(index)` activates a mutant."""
+    (folder / "exact").mkdir()
+    for file in CHANGES:
+        (folder / "exact" / file).write_text(mutated(file, mutants))
+    (folder / "formats.h").write_text(sources.formats_header())
+    (folder / "rules.c").write_text(MODULE)
+    flags = ["-O0", "-DNDEBUG", "-shared", "-fPIC", "-fvisibility=hidden"]
+    flags += ["-undefined", "dynamic_lookup"] if sys.platform == "darwin" else []
+    flags += [f"-I{one}" for one in (folder, NATIVE, sysconfig.get_path("include"))]
+    compiler = shlex.split(os.environ.get("CC", "cc"))
+    subprocess.run([*compiler, *flags, "rules.c", "-o", "rules.so"], cwd=folder, check=True)
+    spec = importlib.util.spec_from_file_location("rules", folder / "rules.so")
+    assert spec is not None
+    return importlib.util.module_from_spec(spec)
