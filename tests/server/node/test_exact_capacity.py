@@ -112,6 +112,7 @@ def test_linearizable_write_on_full_disks_raises_unavailable_rather_than_bad_req
         async with Loopback(tmp_path, 3, 1, Settings(partitions=2)) as cluster:
             exact = (await cluster.connect()).exact
             monkeypatch.setattr(WriteAdmission, "exact_refusal", lambda *_: READ_ONLY)
+            monkeypatch.setattr(WriteAdmission, "has_capacity", False)  # which the fast path checks
             for write in (lambda: exact.put("k", b"v"), lambda: exact.first_seen(["a"])):
                 with pytest.raises(UnavailableError, match="disks are full") as failed:
                     await write()

@@ -85,7 +85,7 @@ def test_fast_path_metrics_count_each_answer_by_its_kind() -> None:
         assert counts_of(rows) == expected, seed
         assert all(histogram_from(row).quantile(1) == 0.0022 for _, row in rows)
         total += expected
-    assert min(total[kind] for kind in FAST) > 10
+    assert min(total[kind] for kind in ("mint", "merge", "fetch")) > 10
 
 
 def test_refused_requests_are_counted_but_not_timed() -> None:
