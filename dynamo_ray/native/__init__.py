@@ -118,6 +118,7 @@ class CompiledNode:
         )
         node.replica.puts.use_map_type(new_map)
         self._exact: ExactOwner | None = None
+        self._swap_registers = compiled.swap_registers
         self.hasher = CompiledHasher(compiled)
         self._bulk_rules = CompiledBulkRules(compiled)
         self._gc_rules = CompiledGarbageRules(compiled)
@@ -168,6 +169,7 @@ class CompiledNode:
         exact.proposer.rules = self._bulk_rules
         exact.use_gc_rules(self._gc_rules)
         registers, acceptor = exact.registers, exact.acceptor
+        registers.swap = self._swap_registers
         self._compiled.begin_exact(
             registers.maps, acceptor.voting, registers.pending, acceptor.ttl_started_at
         )

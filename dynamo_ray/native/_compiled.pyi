@@ -11,6 +11,7 @@ from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
 from dynamo_ray.core.exact.acceptor import Removable, Row
 from dynamo_ray.core.exact.bulk_rules import Proposal, ProposerState
 from dynamo_ray.core.exact.gc_rules import Finding, Item
+from dynamo_ray.core.exact.registers import KeyRef, Swapped
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
 
@@ -58,6 +59,15 @@ class Library(Hashable, Protocol):
         self, acceptor: _Fields, places: _Fields, kinds: _Fields, now_ms: int, old_before_ms: int, /
     ) -> list[Finding] | None: ...
     def all_removable(self, acceptor: _Fields, columns: _Fields, /) -> list[Removable] | None: ...
+    def swap_registers(
+        self,
+        maps: list[_Map],
+        rows: list[Row],
+        pending: dict[KeyRef, int],
+        changed: dict[KeyRef, None],
+        position: int,
+        /,
+    ) -> Swapped: ...
     def accept_all(
         self, acceptor: _Fields, following: bytes, columns: _Fields, now_ms: int, /
     ) -> list[Row] | None: ...

@@ -24,6 +24,7 @@ static PyMethodDef functions[] = {
      "Return when exact keys are due for garbage collection, or None if Python must decide."},
     {"all_removable", all_removable, METH_VARARGS,
      "Return the tombstones to forget, or None if Python must decide for some key."},
+    {"swap_registers", swap_registers, METH_VARARGS, "Store registers, and return the old ones."},
     {"accept_all", accept_all, METH_VARARGS,
      "Return the registers that accept a bulk round, or None if Python must vote."},
     {NULL, NULL, 0, NULL},

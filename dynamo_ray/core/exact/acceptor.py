@@ -40,6 +40,7 @@ from dynamo_ray.core.exact.metadata import (
     encode_voting_as,
 )
 from dynamo_ray.core.exact.registers import KeyRef, Registers
+from dynamo_ray.core.exact.registers import Row as Row
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -50,7 +51,6 @@ from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
-Row = tuple[int, bytes, bytes | None]  # partition, key, register
 Removable = tuple[int, bytes, bytes, bytes, int]  # partition, key, promise, last id, version
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
 

@@ -16,11 +16,40 @@ from dynamo_ray.core.messages.unions import NodeReply
 
 ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
 KeyRef = tuple[int, bytes]  # partition and key
+Row = tuple[int, bytes, bytes | None]  # partition, key, register
+# The partitions, keys and registers of some rows, their KeyRefs, and the registers they replaced.
+Swapped = tuple[list[int], list[bytes], list[bytes | None], list[KeyRef], list[bytes | None]]
+
+
+def swap_registers(
+    maps: list[dict[bytes, bytes]],
+    rows: list[Row],
+    pending: dict[KeyRef, int],
+    changed: dict[KeyRef, None],
+    position: int,
+) -> Swapped:
+    """Store `rows` in `maps`, and mark their keys as changed and as pending until `position`."""
+    swapped: Swapped = [], [], [], [], []
+    partitions, keys, registers, refs, before = swapped
+    for partition, key, register in rows:
+        stored, ref = maps[partition], (partition, key)
+        partitions.append(partition)
+        keys.append(key)
+        registers.append(register)
+        refs.append(ref)
+        before.append(stored.get(key))
+        pending[ref], changed[ref] = position, None
+        if register is None:
+            stored.pop(key, None)
+        else:
+            stored[key] = register
+    return swapped
 
 
 class Registers:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
         self.maps = maps
+        self.swap: Callable[..., Swapped] = swap_registers  # or its equivalent in C
         self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
         self.changed: dict[KeyRef, None] = {}
@@ -34,31 +63,22 @@ class Registers:
         self._is_torn = False
         self.pending: dict[KeyRef, int] = {}
         """The log position of each register's last change, until that change is fsynced."""
-        self._queue: deque[tuple[int, list[tuple[KeyRef, bytes | None]]]] = deque()
-        self._waiting: deque[tuple[int, Reply]] = deque()
+        self._queue: deque[tuple[int, list[KeyRef], list[bytes | None]]] = deque()
+        self._waiting: list[tuple[int, Reply]] = []
 
-    def put(self, rows: Iterable[tuple[int, bytes, bytes | None]]) -> PersistVotes:
+    def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically apply (partition, key, register) changes, and return the record to log."""
         self._position += 1
-        before: list[tuple[KeyRef, bytes | None]] = []
-        partitions, keys, states = list[int](), list[bytes](), list[bytes | None]()
-        for partition, key, register in rows:
-            stored, ref = self.maps[partition], (partition, key)
-            before.append((ref, stored.get(key)))
-            self.pending[ref], self.changed[ref] = self._position, None
+        partitions, keys, states, refs, before = self.swap(
+            self.maps, rows, self.pending, self.changed, self._position
+        )
+        for partition, key in refs if self._watched or self.awaited else ():
             if partition in self._watched:
                 self._watched[partition][key] = None
             if partition in self.awaited and key in self.awaited[partition]:
-                self.touched[ref] = None
-            if register is None:
-                stored.pop(key, None)
-            else:
-                stored[key] = register
-            partitions.append(partition)
-            keys.append(key)
-            states.append(register)
+                self.touched[partition, key] = None
         self.on_changed(partitions, keys)
-        self._queue.append((self._position, before))
+        self._queue.append((self._position, refs, before))
         return PersistVotes(self._position, partitions, keys, states)
 
     def promise(self, ref: KeyRef, register: bytes) -> bool:
@@ -118,13 +138,18 @@ class Registers:
     def on_synced(self, position: int) -> list[Reply]:
         assert position <= self._position
         self._is_torn = False
+        if position == self._position:  # the usual case with few clients
+            due = [reply for _, reply in self._waiting]
+            for unsynced in self._queue, self.pending, self._waiting:
+                unsynced.clear()
+            return due
         while self._queue and self._queue[0][0] <= position:
-            at, changed = self._queue.popleft()
-            for place, _ in changed:
+            at, refs, _ = self._queue.popleft()
+            for place in refs:
                 if self.pending.get(place) == at:
                     del self.pending[place]
         due = [reply for after, reply in self._waiting if after <= position]
-        self._waiting = deque(one for one in self._waiting if one[0] > position)
+        self._waiting = [one for one in self._waiting if one[0] > position]
         assert self._queue or not (self.pending or self._waiting), "nothing waits in vain"
         return due
 
@@ -137,8 +162,8 @@ class Registers:
         touched: dict[int, None] = {}
         self._is_torn = not cut_back
         while self._queue:
-            _, changed = self._queue.pop()
-            for (partition, key), before in reversed(changed):
+            _, refs, replaced = self._queue.pop()
+            for (partition, key), before in zip(refs[::-1], replaced[::-1], strict=True):
                 touched[partition] = self.changed[partition, key] = None
                 if partition in self._watched:
                     self._watched[partition][key] = None
@@ -148,7 +173,7 @@ class Registers:
                     self.maps[partition][key] = before
                 self.on_changed((partition,), (key,))
         self.pending.clear()
-        waiting, self._waiting = self._waiting, deque()
+        waiting, self._waiting = self._waiting, []
         return [reply for _, reply in waiting], list(touched)
 
 

@@ -1,0 +1,45 @@
+"""Registers that C code stores are fsynced and rolled back like those that Python stores."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.native import module, new_map
+
+pytestmark = pytest.mark.skipif(module() is None, reason="the C library is not built")
+
+
+def history(seed, registers):
+    rng, position = random.Random(seed), 0
+    for _ in range(200):
+        if (chance := rng.random()) < 0.6:
+            rows = [
+                (rng.randrange(2), b"%d" % rng.randrange(4), rng.choice([None, rng.randbytes(9)]))
+                for _ in range(rng.randrange(5))
+            ]
+            yield (record := registers.put(rows))
+            position = record.position
+        elif chance < 0.8:
+            yield registers.on_synced(position - rng.randrange(3))
+        else:
+            yield registers.on_failed(True)
+        stored = [list(one.items()) for one in registers.maps]
+        yield stored, dict(registers.pending), list(registers.take_changed())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_c_and_python_store_log_and_roll_back_the_same_registers(seed):
+    in_c = Registers([new_map(), new_map()])
+    in_c.swap = module().swap_registers
+    assert list(history(seed, in_c)) == list(history(seed, Registers([{}, {}])))
+
+
+@pytest.mark.parametrize("row", [(2, b"k", b""), (0, b"k"), (0, b"k", 1), (None, b"k", b"")])
+def test_malformed_row_raises_and_stores_nothing(row):
+    maps = [new_map()]
+    with pytest.raises((IndexError, TypeError)):
+        module().swap_registers(maps, [row], {}, {}, 1)
+    assert not maps[0]
