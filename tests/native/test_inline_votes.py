@@ -373,6 +373,29 @@ def test_votes_survive_new_segments_and_snapshots_under_load(tmp_path):
     run_for_real(scenario())
 
 
+@pytest.mark.parametrize("reason", ["full segment", "snapshot"])
+def test_queued_vote_waits_for_the_new_segment(tmp_path, reason):
+    async def scenario():
+        async with owners(tmp_path) as (one,):
+            thread, file = one.control_thread(), one.file
+            thread.is_held = True
+            work = [one.ask(one.accept(b"earlier key"))]
+            await until(lambda: thread.held)
+            if reason == "snapshot":
+                work.append(asyncio.create_task(one.store._writer.run(one.log.rotate)))
+            else:
+                one.log._segment_bytes = one.log._size + 1
+            work.append(one.ask(one.accept(b"later key")))
+            await until(lambda: one.store.unwritten)
+            thread.is_held = False
+            thread.release()
+            await asyncio.wait_for(asyncio.gather(*work), 5)
+            assert b"earlier key" in file.read_bytes() and b"later key" not in file.read_bytes()
+            await one.check_recovery()
+
+    run(scenario())
+
+
 def test_graceful_stop_waits_for_the_running_append_and_ends_the_thread(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):
