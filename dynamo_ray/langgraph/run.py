@@ -92,7 +92,7 @@ class GraphRun:
         self._mutex = threading.Lock()  # for the following, never held during a request
         self._queue: deque[Waiting] = deque()
         self._early: dict[Name, list[WritesEntry]] = {}
-        # The page area in which each checkpoint was last known to exist; None while it is queued.
+        # The page area in which each checkpoint was last known to exist; None until it is stored.
         self._known: dict[Name, str | None] = {}
 
     def begin(self, graph: Chain) -> GraphRun:
@@ -223,7 +223,8 @@ class GraphRun:
         """Commit a checkpoint, and return it as it was stored."""
         name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct)
         with self._mutex:
-            self._known[name] = None
+            # One that is put again may be its own parent, whose removal must still be noticed.
+            self._known.setdefault(name, None)
             self._has_delta_channels |= bool(entry.replays)
             last = self._enqueue(waiting, *map(Waiting, self._early.pop(name, ())))
         await self._commit_through(last)

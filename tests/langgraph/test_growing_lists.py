@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections import Counter
+from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
 
@@ -154,6 +155,22 @@ def test_fork_is_refused_if_the_parts_of_its_overwritten_parent_were_removed(in_
         await other.adelete_for_runs(["last"])
         with pytest.raises(ThreadMovedOnError, match="no longer has the checkpoint"):
             await saver.aput(*child_of(parent, log=LOG[:22]))
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_checkpoint_put_back_under_its_own_config_is_refused_if_it_was_pruned(
+    in_virtual_time, is_pruned
+):
+    async def scenario(saver):
+        _, old, latest = await grow(saver, [20, 21, 40])
+        config, checkpoint, *_ = await saver.aget_tuple(old if is_pruned else latest)
+        await twin(saver).aprune(["t"])
+        checkpoint["channel_values"]["log"][-1] = "edited"
+        with suppress(ThreadMovedOnError):
+            await saver.aput(config, checkpoint, {}, checkpoint["channel_versions"])
+        assert await logs_of(saver) == [LOG[:40] if is_pruned else [*LOG[:39], "edited"]]
 
     in_virtual_time(scenario)
 
