@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from langgraph.checkpoint.base.id import uuid6
 
@@ -40,7 +40,8 @@ class Activity:
 
     def __init__(self) -> None:
         self.latest_run = ""  # the id of the graph's run that began last
-        self._graphs: set[Chain] = set()  # those that may have queued writes
+        # Those that may have queued writes. Unlike a WeakSet, this is safe across Python threads.
+        self._graphs: set[ref[Chain]] = set()
         self._writes: set[object] = set()
         self._callers: set[object] = set()  # asynchronous ones that have not got their result yet
         self._turns: set[asyncio.Task[None]] = set()  # those that are ending
@@ -54,8 +55,8 @@ class Activity:
 
     def begin_run(self, run_id: str, graph: Chain) -> None:
         self.latest_run = run_id
-        self._graphs -= {one for one in list(self._graphs) if one.has_returned}
-        self._graphs.add(graph)
+        self._graphs -= {one for one in list(self._graphs) if _is_drained(one())}
+        self._graphs.add(ref(graph))
 
     def write(self, thread: Thread, work: Work[T]) -> T:
         self._writes.add(work)
@@ -126,8 +127,7 @@ class Activity:
                 return
 
     def _may_have_queued_writes(self) -> bool:
-        # A graph waits for all its writes before it returns.
-        return not all(one.has_returned for one in list(self._graphs))
+        return not all(_is_drained(one()) for one in list(self._graphs))
 
     def _gap_left_s(self) -> float:
         if not self.latest_run:  # only a graph has a queue of writes
@@ -137,6 +137,11 @@ class Activity:
     def _end(self, work: object) -> None:
         self._ended_at = runtime.monotonic()
         self._writes.discard(work)
+
+
+def _is_drained(graph: Chain | None) -> bool:
+    # A graph waits for all its writes before it returns, and a queued write keeps it in memory.
+    return graph is None or graph.has_returned
 
 
 async def _sleep_on_loop(seconds: float) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
@@ -17,6 +18,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from dynamo_ray.langgraph import ThreadMovedOnError
+from dynamo_ray.langgraph.activity import Activity
 from tests.langgraph.harness import DURABILITIES, Log, chain, checkpoint_of, intercept, on, twin
 
 
@@ -111,7 +113,6 @@ def test_next_use_of_a_thread_waits_for_the_pending_writes_of_a_cancelled_run(
     compare(program)
 
 
-@pytest.mark.extended
 def test_read_between_two_writes_of_a_cancelled_run_waits_for_the_rest(
     in_virtual_time, monkeypatch
 ):
@@ -130,6 +131,23 @@ def test_read_between_two_writes_of_a_cancelled_run_waits_for_the_rest(
     in_virtual_time(scenario, prefix="between")
 
 
+def test_failed_runs_do_not_accumulate_while_their_thread_stays_in_use(in_virtual_time):
+    async def fail(state):
+        raise KeyError
+
+    async def scenario(saver):
+        graph, activity = chain(saver, fail), Activity.of(saver._threads.named("t"))
+        for number in range(8):
+            if number == 7:
+                gc.collect()
+            with pytest.raises(KeyError):
+                await graph.ainvoke({"log": []}, on())
+        assert len(activity._graphs) <= 2
+
+    in_virtual_time(scenario, prefix="failing")
+
+
+@pytest.mark.extended
 def test_turn_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), says("a"), says("last", 1))
