@@ -48,7 +48,8 @@ def is_valid_request(request: AcceptorRequest) -> bool:
 def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
     """Return whether an acceptor's reply is well-formed, so that no corrupt data is stored."""
     if isinstance(reply, Accepted):
-        return not reply.refused or (isinstance(request, Accept) and _fits_accept(reply, request))
+        is_empty = not (reply.refused or reply.promised)
+        return is_empty or (isinstance(request, Accept) and _fits_accept(reply, request))
     if isinstance(reply, Voted):
         return isinstance(request, Vote) and _is_valid_voted(reply, request.acceptor_ids)
     if isinstance(reply, Ballots):

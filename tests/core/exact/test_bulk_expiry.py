@@ -8,8 +8,8 @@ from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor import Estimate
 from dynamo_ray.core.exact.ballots import make_ballot
 from dynamo_ray.core.exact.content import has_value
-from dynamo_ray.core.messages.exact import Kind
-from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
+from dynamo_ray.core.messages.exact import Kind, Outcome
+from dynamo_ray.core.messages.paxos import Accept, Accepted, Forget, Vote
 from tests.core.exact.stage import Stage
 
 RETENTION_MS, TTL_MS = 3000, 4000
@@ -122,3 +122,17 @@ def test_busy_node_keeps_a_short_expired_value_until_its_tombstone_can_be_remove
     stage.nodes[0].owner._gc.on_operations(gc.BUSY_OPERATIONS - 2 + is_busy)
     assert requests_within(stage, RETENTION_MS - 100) == early
     assert requests_within(stage, 1000) == late
+
+
+@pytest.mark.parametrize("promised", [b"short", b"\xff" * 52], ids=["short", "greatest"])
+def test_expiry_is_retried_after_a_reply_with_a_promise_but_no_refusal(promised) -> None:
+    stage = leased()
+    answer, damaged = stage.answer, [Accepted([], [], [promised])] * 2
+
+    def answer_badly(node, to, reply):
+        answer(node, to, damaged.pop() if damaged and isinstance(reply, Accepted) else reply)
+
+    stage.answer = answer_badly
+    stage.go(TTL_MS + 2000)
+    assert not damaged and is_gone(stage)
+    assert stage.put(0, b"next") is Outcome.DONE
