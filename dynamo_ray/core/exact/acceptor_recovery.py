@@ -4,6 +4,9 @@ The recovering acceptor takes a new acceptor id, and copies all registers from e
 to overlap with every majority. Those owners first store the new acceptor id, so that delayed votes
 of the lost node no longer count. It then logs the registers and starts to vote.
 
+A node that has lost its view may begin this for a slot that it has given away, and its new id would
+stop the real owner from voting. So the first to store an id is a voting owner with the same epoch.
+
 If too many other owners have lost their votes too, the recovering acceptor waits until an operator
 accepts the data loss, and then merges what remains. With N = 1 there is no other owner, so it asks
 all nodes what they have kept from a transfer (spare_votes.py), and needs no operator. See the rule
@@ -23,6 +26,7 @@ from dynamo_ray.core.exact.ballots import (
     acceptor_id_of,
     decode_register,
     make_ballot,
+    merged_acceptor_ids,
     with_new_acceptor_id,
 )
 from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
@@ -173,7 +177,8 @@ class VoteRecovery:
         if not isinstance(reply, Page) or not is_valid_page(reply.registers, reply.meta):
             return []
         rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
-        has_new_ids = self._acceptor.meta(partition).acceptor_ids != recovery.acceptor_ids
+        known = self._acceptor.meta(partition).acceptor_ids
+        has_new_ids = merged_acceptor_ids(recovery.acceptor_ids, known) != recovery.acceptor_ids
         if reply.acceptor_ids or has_new_ids:
             del self._recoveries[partition]
             return [self._acceptor.registers.put(rows)] if rows else []
@@ -208,13 +213,13 @@ class VoteRecovery:
         """Answer a recovering acceptor's request for a page of this node's registers."""
         # The reply waits until the sender's new id is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
+        if not acceptor.votes_for(partition) and not message.accepts_loss:
+            return [*acceptor.registers.reply_after_all(to, VOTES_MISSING)]
         rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
         out: list[Effect] = [acceptor.registers.put(rows)] if rows else []
         meta = acceptor.meta(partition)
         if meta.acceptor_ids != message.acceptor_ids:
             reply: NodeReply = RecoveredRegisters([], [], b"", meta.acceptor_ids, True)
-        elif not acceptor.votes_for(partition) and not message.accepts_loss:
-            reply = VOTES_MISSING
         elif self._ring.copies == 1 and not meta.voting_as:  # at most the rest of a failed transfer
             reply = RecoveredRegisters([], [], meta.to_bytes(), b"", True)
         else:
@@ -239,12 +244,12 @@ class VoteRecovery:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
-        if acceptor_id_of(meta.acceptor_ids, copy) != self._begun.get(partition):
-            acceptor_ids = with_new_acceptor_id(meta.acceptor_ids, copy, self._id)
-            meta = meta._replace(acceptor_ids=acceptor_ids, voting_as=b"")
+        acceptor_ids = meta.acceptor_ids
+        if acceptor_id_of(acceptor_ids, copy) != self._begun.get(partition):
+            acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id)
             self._begun[partition] = acceptor_id_of(acceptor_ids, copy)
-            yield acceptor.registers.put([acceptor.store(partition, meta)])
-        self._recoveries[partition] = recovery = Recovery(meta.acceptor_ids, now_ms)
+            yield acceptor.registers.put([acceptor.store(partition, meta._replace(voting_as=b""))])
+        self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
         if self._has_all_that_remains(partition, recovery):
             yield self._recover_with_loss(partition, recovery)
         else:

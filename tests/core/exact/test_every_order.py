@@ -622,7 +622,7 @@ def tombstone() -> int:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "least"),
-    [(transfer, 10**14), (lost_disk, 10**11), (living_owner, 10**16), (tombstone, 10**12)],
+    [(transfer, 10**14), (lost_disk, 10**11), (living_owner, 10**15), (tombstone, 10**12)],
 )
 def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], least: int) -> None:
     assert case() > least

@@ -684,17 +684,10 @@ class World:
             # One proposer only: skews above the ids' retention can make a contended write unknown.
             client.left, client.is_done, client.first_owner = 2, False, 0
             client.later(1, client.next)
-        begun, had_equal_ids = self.now, self.has_equal_acceptor_ids()
+        begun = self.now
         self.schedule(1, None, 0, self.end_phase, ())
         self.go_on()
-        if not had_equal_ids and self.lacking() == "lost":
-            self.count["lost"] += 1  # owners have only now learned that their ids were replaced
-            return self.judged()
         return self.judged() or self.unanswered(begun)
-
-    def has_equal_acceptor_ids(self) -> bool:
-        voting = {one for n in self.nodes if n.is_up for one in n.owner.acceptor.voting.items()}
-        return len(voting) == len(dict(voting))
 
     def end_phase(self) -> None:
         """End the current phase as soon as all clients are done."""
