@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.kinds import STATUS
 from dynamo_ray.wire.handshake_protocol import connect
 
 ANSWER_S = 10.0
-NODE_KINDS = ("mint", "merge", "fetch")
+NODE_KINDS = ("mint", "merge", "fetch", "operate", "vote")
 # The metric that counts the fast path's work, and the one that counts all.
 OF_COORDINATORS = "dynamo_fast_path_operations_total", "dynamo_operations_total"
 OF_NODES = "dynamo_node_fast_path_requests_total", "dynamo_node_request_seconds"

@@ -31,6 +31,7 @@ def reach(layer: str) -> set[str]:
 def import_cycle(modules: list[Module]) -> list[str]:
     """Return modules that import each other, even if only for type checkers or in a function."""
     graph: dict[str, set[str]] = {module.name: set() for module in modules}
+    graph["dynamo_ray.native._compiled"] = set()  # a module of its own, though not a Python file
     for module in modules:
         for _, name in module.imports:
             target = name.replace("dynamo_ray_cli", "cli")

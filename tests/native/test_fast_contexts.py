@@ -115,7 +115,8 @@ def test_requests_with_contexts_stay_on_the_fast_path(clock: Clock) -> None:
 
     cluster = on_both_paths(clock, scenario)
     counted = fast_path_keys(cluster.server._fast_path)
-    assert counted == {"get": 7, "put": 5, "delete": 1, "exact_get": 0} and not cluster.left
+    assert counted == {"get": 7, "put": 5, "delete": 1, "exact_get": 0, "exact_put": 0}
+    assert not cluster.left
 
 
 def forgeries(token: bytes) -> list[bytes]:

@@ -60,9 +60,17 @@ def install(cluster: Loopback) -> Registers:
     """Make all nodes of the cluster serve exact keys from one fake store, and return that store."""
     registers = Registers()
     without_quorum_reads(cluster)
+    without_inline_writes(cluster)
     for server in cluster.nodes.values():
         vars(server)["on_message"] = _answering(registers, server.on_message)
     return registers
+
+
+def without_inline_writes(cluster: Loopback) -> None:
+    """Make the nodes pass all exact writes to `on_message`, which a test has replaced."""
+    for server in cluster.nodes.values():
+        if server.fast_path is not None:
+            server.fast_path.lend_exact = lambda: None
 
 
 def without_quorum_reads(cluster: Loopback) -> None:

@@ -20,6 +20,7 @@ from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.server.coordinator import server as coordinator_server
 from dynamo_ray.server.member import reply_to
 from dynamo_ray.server.node import server
+from tests.client.exact.exact_owner import without_inline_writes
 from tests.support.loopback import Loopback, run
 
 SETTINGS = Settings(partitions=4)
@@ -124,6 +125,7 @@ def test_ttl_renewal_on_a_node_of_an_old_release_fails_without_deleting_the_key(
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            without_inline_writes(cluster)
             exact = (await cluster.connect()).exact
             await exact.put("lock", b"mine")
             with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):

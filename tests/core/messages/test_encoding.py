@@ -38,6 +38,8 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.paxos import (
+    Accept,
+    Accepted,
     Ballots,
     CutoffSet,
     Forget,
@@ -130,6 +132,8 @@ MESSAGES: list[Any] = [
     FetchExact([b"k"], [1]),
     FetchedExact([b"reading", None], [5, 0]),
     Vote([b"k"], [1], [b"lines"], [b"ballot"], [None], [b""], [b"known"]),
+    Accept(b"following", [b"k"], [1], [b"ballot"], [b"content"], [None]),
+    Accepted([0], [b"ids"], [b"promised"]),
     Voted([True], [b""], [b"promised"], [b"accepted"], [b"content"], [5], [b"floor"]),
     RecoverRegisters(1, b"lines", b"after"),
     RecoveredRegisters([b"k"], [b"register"], b"memory", b"", True),
