@@ -5,7 +5,8 @@ to overlap with every majority. Those owners first store the new acceptor id, so
 of the lost node no longer count. It then logs the registers and starts to vote.
 
 A node that has lost its view may begin this for a slot that it has given away, and its new id would
-stop the real owner from voting. So the first to store an id is a voting owner with the same epoch.
+stop the real owner from voting. So the first to store an id is a voting owner with the same epoch,
+unless N = 1 or an operator has accepted a loss.
 
 If too many other owners have lost their votes too, the recovering acceptor waits until an operator
 accepts the data loss, and then merges what remains. With N = 1 there is no other owner, so it asks

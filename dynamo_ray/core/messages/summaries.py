@@ -12,6 +12,8 @@ from typing import NamedTuple
 HEAD = struct.Struct(">QI")
 PROBABLY_EXPIRED = 1
 """With version 0, this size says that the value has expired if the owner's estimate is right."""
+EXPIRED = 2
+"""With version 0, this size says that the value has expired, but is not yet a tombstone."""
 
 
 class KeySummary(NamedTuple):

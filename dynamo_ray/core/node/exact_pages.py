@@ -19,7 +19,7 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy
-from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, KeySummary
+from dynamo_ray.core.messages.summaries import EXPIRED, PROBABLY_EXPIRED, KeySummary
 
 PAGE_KEYS = 1000
 
@@ -49,7 +49,7 @@ def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int)
             age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
             if is_over(ttl_ms, has_no_margin(content), age_ms):
                 is_estimated = owner.acceptor.is_estimated((partition, key))
-                return KeySummary(summary.ballot, 0, PROBABLY_EXPIRED if is_estimated else 0)
+                return KeySummary(summary.ballot, 0, PROBABLY_EXPIRED if is_estimated else EXPIRED)
     return summary
 
 

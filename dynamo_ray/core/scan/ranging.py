@@ -8,11 +8,14 @@ or may not appear.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 
 from dynamo_ray.core.membership.ring import Ring, partition_of
+from dynamo_ray.core.messages.exact import ExactDone
+from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
 from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, summary_from
 from dynamo_ray.core.scan.listing import Unsupported
@@ -32,6 +35,9 @@ class KeyPage:
     received: int
     incomplete: int
     old: int = 0
+    expired: Sequence[bytes] = ()
+    """The exact keys among `keys` that seem to have expired. The caller must get them, because a
+    restart of the owners can undo an expiry until a get has committed it."""
 
 
 RangeEffect = RequestPage | FetchView | KeyPage
@@ -93,6 +99,18 @@ class PrefixListing:
                 return [FetchView(refusing, pause_s)]
         return [self._end()]
 
+    def without_expired(self, page: KeyPage, reply: ExactDone | Refused) -> KeyPage:
+        """Return `page` without the keys that are absent in `reply`, a get of `page.expired`."""
+        failed, absent = page.expired, set(page.expired)
+        if isinstance(reply, ExactDone):
+            failed = [page.expired[failure.index] for failure in reply.failures]
+            rows = zip(page.expired, reply.values, strict=True)
+            absent = {key for key, found in rows if found is None}
+        if failed and not page.incomplete:
+            partitions = {partition_of(key, self._ring.partitions) for key in failed}
+            page = replace(page, received=0, incomplete=len(partitions))
+        return replace(page, keys=[key for key in page.keys if key not in absent], expired=())
+
     def _end(self) -> KeyPage:
         request, pages = self._request, self._pages.values()
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
@@ -109,14 +127,16 @@ class PrefixListing:
         for node, page in self._pages.items():
             if page.cutoffs:
                 self._drop_removed(held, node, page)
-        is_visible = _exists if request.exact else partial(has_value, now_ms=self._now_ms)
+        is_visible = _may_exist if request.exact else partial(has_value, now_ms=self._now_ms)
         keys = sorted(key for key, state in held.items() if is_visible(state))
         is_last = end is None and len(keys) <= request.most
         keys = keys[: request.most]
         if len(keys) == request.most and not is_last:
             end = keys[-1]
         received, incomplete = self._coverage(self._pages)
-        return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
+        expired = tuple(key for key in keys if request.exact and not _exists(held[key]))
+        end = end or request.after
+        return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
         """Drop from the listing `held` the deleted keys whose tombstones `node` has collected.
@@ -163,6 +183,11 @@ def _authority(summary: bytes) -> tuple[bytes, int]:
     # As in a get, a value has expired once any owner has observed that, or all have estimated it.
     ballot, version, size = summary_from(summary)
     return ballot, 1 if version else 0 if size == PROBABLY_EXPIRED else 2
+
+
+def _may_exist(summary: bytes) -> bool:
+    _, version, size = summary_from(summary)
+    return version > 0 or size > 0
 
 
 def _exists(summary: bytes) -> bool:

@@ -1,7 +1,7 @@
 """Serves prefix queries (key listings) at a coordinator, using core/scan/ranging.py.
 
 These queries bypass the state machine for gets and puts, but use the same connections to the nodes.
-They are read-only, so a client that gets no reply can simply retry.
+They change no live value, so a client that gets no reply can simply retry.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.scan.listing import Unsupported
@@ -33,11 +34,13 @@ REFUSAL_ANSWERS: dict[int, Answer] = {
     Code.BAD_REQUEST: Unsupported(),
 }
 Pages = dict[bytes, Answer]  # by node
+StartExact = Callable[[ClientExact, float, Callable[[Any], None]], None]
 
 
 class RangeRequests:
-    def __init__(self, server: Member) -> None:
+    def __init__(self, server: Member, start_exact: StartExact) -> None:
         self._server = server
+        self._start_exact = start_exact
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT)
 
     def ask(self, message: ClientRange, expires: float, answer: Callable[[Any], None]) -> None:
@@ -85,11 +88,22 @@ class RangeRequests:
                 pages = await self._pages(request, effects, until, machine.has_quorum)
                 effects = machine.on_pages(pages)
         span = effects[0]
+        if span.expired:
+            span = machine.without_expired(span, await self._get(span.expired, expires))
         answer(
             RangeDone(
                 span.keys, span.end, span.last, needed, span.received, span.incomplete, span.old
             )
         )
+
+    def _get(self, keys: Sequence[bytes], expires: float) -> asyncio.Future[ExactDone | Refused]:
+        reply: asyncio.Future[ExactDone | Refused] = asyncio.get_running_loop().create_future()
+        now, count = runtime.monotonic(), len(keys)
+        unset = [None] * count
+        gets = ClientExact(list(keys), [Kind.GET] * count, unset, unset, [0] * count, [b""] * count)
+        until = now + min(SHARE * (expires - now), self._server.settings.times.timeout_s)
+        self._start_exact(gets, until, lambda got: None if reply.done() else reply.set_result(got))
+        return reply
 
     async def _pages(
         self,

@@ -84,7 +84,7 @@ class CoordinatorServer(SlowPath):
         self.add_ons = add_ons_of(self, self._secrets)
         self._handlers = dict(pair for one in self.add_ons for pair in one.handlers().items())
         self._features = FeatureNegotiation(self)
-        self._ranges = RangeRequests(self)
+        self._ranges = RangeRequests(self, self.start)
         self.watches = WatchRunner(self)
         self.answers = ClientMetrics()
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor

@@ -313,13 +313,13 @@ def test_listing_omits_expired_values_before_they_are_removed(tmp_path: Path, mo
             await exact.put("lasting", b"v", ttl_s=100)
             assert len([key async for key in exact.keys("")]) == 2501
             await asyncio.sleep(1.05)
-            assert [key async for key in exact.keys("")] == [b"lasting"]
             for name in ("n1", "n2"):  # these time the leases from zero again
                 await cluster.kill_node(name)
                 await cluster.start_node(name, first_start=False)
             await cluster.kill_node("n2")
             await cluster.settled()
-            assert [key async for key in exact.keys("")] == [b"lasting"]
             assert values(cluster.nodes["n3"]) == 2501
+            assert [key async for key in exact.keys("")] == [b"lasting"]
+            assert values(cluster.nodes["n3"]) == 1, "the listing has committed the expiries"
 
     run(scenario())

@@ -1,0 +1,58 @@
+"""An expiry that a client has seen must outlast a restart, which times leases from zero again."""
+
+import pytest
+
+from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.errors import UnavailableError
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import Run
+from tests.sim.test_compaction import play
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """A busy cluster, whose owners still hold the expired value of the key `lease`."""
+    monkeypatch.setattr(gc, "BUSY_OPERATIONS", 0)
+    with Run(1, Plan(nodes=3, partitions=1, clients=0, tombstone_ms=60_000), ()) as run:
+        run.begin()
+        play(run, lambda exact: exact.put(b"lease", b"v", ttl_s=3))
+        run.world.run(5)
+        yield run
+
+
+async def get(exact):
+    return (await exact.get(b"lease")).value
+
+
+async def wait(exact):
+    return (await exact.wait(b"lease", after=1, timeout_s=1)).value
+
+
+async def listing(exact):
+    return [key async for key in exact.keys(b"l")]
+
+
+@pytest.mark.parametrize("look", [get, wait, listing, None])
+def test_expired_lease_returns_after_a_restart_only_if_no_client_saw_it_expire(run, look):
+    assert look is None or not play(run, look)
+    for node in run.cluster.nodes:
+        node.stop(power_loss=True)
+        node.start()
+    run.world.run(1)
+    assert (play(run, listing), play(run, get)) == (([], None) if look else ([b"lease"], b"v"))
+
+
+def test_listing_fails_if_it_cannot_commit_an_expiry(run, monkeypatch):
+    async def fails(exact):
+        with pytest.raises(UnavailableError):
+            await listing(exact)
+
+    monkeypatch.setattr(Acceptor, "on_vote", lambda *_: [])
+    play(run, fails)
+
+
+def test_listing_keeps_a_lease_whose_expiry_full_disks_have_rolled_back(run):
+    for node in run.cluster.nodes:
+        node.fill(True)
+    assert (play(run, listing), play(run, get)) == ([b"lease"], b"v")
