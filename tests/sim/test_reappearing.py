@@ -6,6 +6,8 @@ and overwrites at b.
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
@@ -19,22 +21,20 @@ PUT, OVERWRITE, OTHER = (bytes([number]) * 16 for number in (1, 2, 3))
 MARK = mark_of(PUT, PUT)
 
 
-class Split:
-    def __init__(self, put_at_a: bytes = PUT, is_marked_at_a: bool = False) -> None:
+class Nodes:
+    def __init__(self) -> None:
         self.history = History(RunConfig(keep_us=10 * SPREAD_US))
         self.states: dict[str, bytes] = {}
-        self.mint("a", 1, put_at_a, CONCURRENT)
-        self.mint("b", 1, PUT, CONCURRENT)
-        for node in "ab" if is_marked_at_a else "b":
-            self.log(node, with_mark(self.states[node], MARK))
-        self.mint("b", 2, OVERWRITE, clock_of(self.states["a"]))
 
-    def mint(self, node: str, counter: int, put: bytes, context: bytes) -> None:
+    def mint(
+        self, node: str, counter: int, put: bytes, context: bytes | None, is_logged: bool = True
+    ) -> None:
         self.history.add_write(Write(put[0], "c", KEY, put, context, put, 0, 2, False, 0, 0, OK))
         before, dot = self.states.get(node), Dot(node.encode() * WRITER_BYTES, counter)
         after = mint(before, dot, context, VersionBody(Kind.VALUE, 1, 0, put, put)).state
         self.history.on_minted(node, 0, KEY, put, context, before, after)
-        self.log(node, after)
+        if is_logged:
+            self.log(node, after)
 
     def log(self, node: str, state: bytes) -> None:
         self.states[node] = state
@@ -43,6 +43,16 @@ class Split:
     def allows(self, state: bytes) -> bool:
         self.history.reads = [Read("c", KEY, 2, False, SPREAD_US, SPREAD_US, OK, state)]
         return not any(nothing_reappears(Oracle(self.history)))
+
+
+class Split(Nodes):
+    def __init__(self, put_at_a: bytes = PUT, is_marked_at_a: bool = False) -> None:
+        super().__init__()
+        self.mint("a", 1, put_at_a, CONCURRENT)
+        self.mint("b", 1, PUT, CONCURRENT)
+        for node in "ab" if is_marked_at_a else "b":
+            self.log(node, with_mark(self.states[node], MARK))
+        self.mint("b", 2, OVERWRITE, clock_of(self.states["a"]))
 
 
 BOTH_VISIBLE = Split().states["b"]
@@ -79,3 +89,17 @@ def test_checker_reports_a_duplicate_of_an_overwritten_put_in_the_final_state() 
     split = Split()
     split.history.finals[KEY] = {"b": BOTH_VISIBLE}
     assert any(nothing_reappears(Oracle(split.history)))
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_checker_counts_an_overwrite_only_if_a_node_logged_it(is_logged: bool) -> None:
+    nodes = Nodes()
+    nodes.mint("a", 1, PUT, None)
+    first = nodes.states["a"]
+    nodes.mint("a", 2, OVERWRITE, None, is_logged)
+    # The retry has no context and b lacks the first put, so it replaces nothing.
+    nodes.mint("b", 1, OVERWRITE, None)
+    nodes.log("b", with_mark(nodes.states["b"], mark_of(OVERWRITE, OVERWRITE)))
+    nodes.mint("b", 2, OTHER, clock_of(nodes.states["b"]))
+    nodes.history.finals[KEY] = {"b": merge(first, nodes.states["b"])}
+    assert any(nothing_reappears(Oracle(nodes.history))) == is_logged

@@ -347,6 +347,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
             by = [of.mints[one] for one in later - own if own & of.direct[one]]
             by.sort(key=lambda minted: minted.at)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
+            by = [minted for minted in by if _took_effect(oracle, minted, whole)]
             if at < FOREVER:
                 by = [
                     minted
@@ -358,6 +359,14 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
             if by:
                 text = f"together with write {by[0].write}, which replaced it"
                 yield f"{where} shows write {write.number} of {key!r} {text}"
+
+
+def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
+    """Return whether the clock of `observed`, or of any logged state, covers a minted version."""
+    # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
+    # context, the retry replaces only what the next node holds (rule put-modes).
+    logged = (event.state for event in oracle.history.states.get(minted.key, ()))
+    return any(state.clock.covers(minted.dot) for state in (observed, *logged))
 
 
 def _could_hide_at(oracle: Oracle, dot: Dot, overwrite: MintEvent) -> int:
