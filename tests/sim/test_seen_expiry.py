@@ -1,10 +1,14 @@
 """An expiry that a client has seen must outlast a restart, which times leases from zero again."""
 
+import asyncio
+from functools import partial
+
 import pytest
 
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.sim import plan
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from tests.sim.test_compaction import play
@@ -56,3 +60,25 @@ def test_listing_keeps_a_lease_whose_expiry_full_disks_have_rolled_back(run):
     for node in run.cluster.nodes:
         node.fill(True)
     assert (play(run, listing), play(run, get)) == ([b"lease"], b"v")
+
+
+@pytest.mark.parametrize("listings", [1, 4])
+@pytest.mark.parametrize("limit", [{"batch_keys": 7}, {"in_flight": 1}], ids=str)
+def test_listing_of_many_expired_keys_works_with_small_limits(monkeypatch, limit, listings):
+    keys = [b"l%02d" % number for number in range(40)]
+    live = keys[::19]
+
+    async def fill(exact):
+        for key in keys:
+            await exact.put(key, b"v", ttl_s=None if key in live else 1)
+
+    async def list_at_once(exact):
+        return await asyncio.gather(*(listing(exact) for _ in range(listings)))
+
+    monkeypatch.setattr(gc, "BUSY_OPERATIONS", 0)
+    monkeypatch.setattr(plan, "Limits", partial(plan.Limits, **limit))
+    with Run(1, Plan(nodes=4, partitions=8, clients=0, tombstone_ms=60_000), ()) as run:
+        run.begin()
+        play(run, fill)
+        run.world.run(2)
+        assert play(run, list_at_once) == [live] * listings

@@ -73,7 +73,10 @@ class RangeRequests:
         now = runtime.monotonic()
         until = now + SHARE * (min(expires, now + settings.times.timeout_max_s) - now)
         needed = settings.n // 2 + 1 if message.exact else message.r or settings.r
-        request = Range(message.prefix, message.after, min(message.most, MAX_KEYS), message.exact)
+        most = min(message.most, MAX_KEYS)
+        if message.exact:  # the page's expired keys must fit into one get
+            most = min(most, settings.limits.batch_keys)
+        request = Range(message.prefix, message.after, most, message.exact)
         machine = PrefixListing(request, needed, wall_ms(), server.ring, server.detector.suspected)
         effects: Sequence[Any] = machine.start()
         while not isinstance(effects[0], KeyPage):
