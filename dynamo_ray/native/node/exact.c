@@ -1,6 +1,7 @@
 /* A storage node's answer to a quorum read of exact keys, as in `Acceptor.on_fetch`.
  *
  * It covers registers that are fsynced, in partitions in which the node may vote. */
+#include "exact/acceptor.h"
 #include "node/node.h"
 #include "read_replies.h"
 
@@ -8,14 +9,6 @@ typedef struct {
     Slice accepted, since;
     ReadReply reply;
 } Register;
-
-/* Remove a field with a 2-byte length from the start of `rest`. False if it is truncated. */
-static bool take_field(Slice *rest, Slice *field) {
-    if (rest->size < 2 || rest->size - 2 < read_u16(rest->ptr)) return false;
-    *field = (Slice){rest->ptr + 2, read_u16(rest->ptr)};
-    *rest = (Slice){field->ptr + field->size, rest->size - 2 - field->size};
-    return true;
-}
 
 /* Decode a register (core/exact/ballots.py). Returns false if it needs the slow path. The result
  * points into `view` and `block`. */
@@ -26,7 +19,7 @@ static bool decode_register(const Block *block, StateView *view, Register *reg) 
     read_state(block, view);
     bool is_packed = view->head == view->unpacked;
     Slice rest = {view->head, is_packed ? view->head_size : state_size(view)};
-    if (!take_field(&rest, &promised) || !take_field(&rest, &reg->accepted)) return false;
+    if (!take_ballot(&rest, &promised) || !take_ballot(&rest, &reg->accepted)) return false;
     if (rest.size == 0) return true;
     if (rest.size < CONTENT_HEAD) return false;
     if (!rest.ptr[0]) return true; /* a tombstone */
