@@ -27,7 +27,7 @@ def lacking_in(backup: Backup) -> str:
 
 
 class Outcome(StrEnum):
-    """What a restore did to one key. RestoreCounts has a counter for each of these outcomes."""
+    """The outcome of restoring one key. RestoreCounts has a counter for each outcome."""
 
     RESTORED = auto()
     OVERWRITTEN = auto()

@@ -149,7 +149,7 @@ class Acceptor:
         self.founding = dict(self._slots)
 
     def record_founding(self) -> list[PersistVotes]:
-        """Let a new node vote in its initial partitions. Return the metadata changes to log."""
+        """Start voting in a new node's initial partitions. Return the metadata changes to log."""
         rows = [
             self.store(partition, self.effective_meta(partition))
             for partition, owned in self.founding.items()

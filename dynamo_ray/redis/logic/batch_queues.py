@@ -30,7 +30,7 @@ class Row:
     write: Write = NO_WRITE
     is_shortcut: bool = False
     amounts: Sequence[int] = ()
-    """What each job adds, if `write` adds the sum for several jobs."""
+    """The amount that each job adds, if `write` adds the sum for several jobs."""
 
 
 def merged(rows: list[Row]) -> Row | None:

@@ -50,7 +50,7 @@ class BorrowedPeers(dict[bytes, Connection | None]):
 
 
 class BorrowedOwner(NamedTuple):
-    """What C code needs to serve bulk rounds, in the order of its struct of the same name."""
+    """The objects with which C code serves bulk rounds, in the order of its struct."""
 
     lender: InlineWrites
     me: bytes
