@@ -1,7 +1,6 @@
-"""Refuses plain writes to the keys of shared values, which would undo removals or lose additions.
+"""Refuses plain puts and deletes on CRDT keys, because they would undo removals or lose additions.
 
-Storage nodes do not know the types of values, and a put reads nothing. So a client checks only the
-keys that it has itself used as shared values.
+Nodes do not know value types and puts read nothing, so a client guards only CRDTs that it has used.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ MAX_KEYS = 10_000
 
 
 class OpenedKeys(dict[bytes, None]):
-    """The keys that a client has used as shared values most recently, oldest first."""
+    """An LRU set of the keys that a client has used as CRDTs."""
 
     def add(self, key: bytes) -> None:
         self.pop(key, None)
@@ -21,5 +20,5 @@ class OpenedKeys(dict[bytes, None]):
             del self[next(iter(self))]
 
     def needs_check(self, key: bytes, value: bytes | None) -> bool:
-        """Return whether a put (a delete if `value` is None) might overwrite a shared value."""
+        """Return whether a put (a delete if `value` is None) might destroy a CRDT at `key`."""
         return key in self and (value is None or not is_shared(value))

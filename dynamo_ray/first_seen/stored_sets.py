@@ -1,9 +1,8 @@
-"""Creates, checks and deletes the stored keys of a `first_seen` set (first_seen/logic/keys.py).
+"""Creates, checks and deletes the stored deduplication sets of `first_seen` (see logic/keys.py).
 
-A set consists of a log, and an id key that points to the log. Creation writes the log's first
-segment and checksum before the id key. Deletion writes a VOID marker, then deletes the id key, the
-log, and the marker last. So a non-empty log with neither an id key nor a marker always means
-damage, never an operation in progress.
+A set is stored as a log of its contents, plus an id key that points to the log. Creation writes the
+id key last. Deletion first marks the log as VOID, and removes that mark last. So a non-empty log
+with neither an id key nor the mark always means damage, never an operation in progress.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ ROLLED_BACK = (
 
 
 class RawExactKeys(Protocol):
-    """The part of AsyncExactKeys, without a codec, that `first_seen` uses."""
+    """The client methods for linearizable keys that `first_seen` needs. Values are raw bytes."""
 
     async def get(self, key: bytes, *, timeout_s: float | None) -> ExactFound: ...
     async def put(
@@ -77,11 +76,10 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset the log's checksum if the set was restored from a backup. Return True if so.
+        """Reset the set's checksum if the set was restored from a backup. Return True if so.
 
-        A backup is not atomic, so its checksum may cover log segments that the backup lacks. A
-        restore shows as a jump in the version of the set's id key (`id_`). The `accept-loss`
-        command causes the same jump, and is treated like a restore.
+        A backup is not atomic, so the checksum may cover data that it lacks. A restore (or the
+        `accept-loss` command) is detected by a jump in the version of `id_`, the set's stored id.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -176,7 +174,7 @@ class StoredSet:
         await self._exact.delete(log + VOID)
 
     async def _each_log(self) -> AsyncIterator[bytes]:
-        """Yield the key prefix of each stored log of this set, current or obsolete."""
+        """Yield the key prefix of each log that holds this set's contents, or once held them."""
         after = None
         while listed := await self._list(self._logs, after, 1):
             id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")

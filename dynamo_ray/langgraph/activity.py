@@ -1,7 +1,7 @@
-"""Tracks this process's writes to a thread, so that whoever uses the thread next waits for them.
+"""Tracks this process's pending writes to a LangGraph thread, so the next run can wait for them.
 
-LangGraph writes in the background. If a run is cancelled or its stream is left, the caller goes on
-while those writes are still under way, and they must not count as a second run.
+LangGraph writes in the background, even after a run is cancelled or its stream is abandoned.
+Without the wait, those late writes would conflict with the next run.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Activity:
             connection.run(self._settle(connection.sleep, lambda: set(self._writes)))
 
     async def asettle(self) -> None:
-        """Wait for the thread's pending writes, and for any `saver.turn` lock being released."""
+        """Wait until this LangGraph thread's pending writes and lock releases have finished."""
         loop = asyncio.get_running_loop()
         if turns := [task for task in list(self._turns) if task.get_loop() is loop]:
             await asyncio.wait(turns)

@@ -176,7 +176,7 @@ class ExactConnection(ABC):
     async def arun(self, work: Work[T], is_slow: bool = False) -> T:
         """Run `work` to completion for an asynchronous caller, even if the caller is cancelled.
 
-        Set `is_slow` if `work` may wait for other calls: it then stays out of their thread pool.
+        Set `is_slow` if `work` may wait for other calls, to keep it out of the shared thread pool.
         """
 
     @abstractmethod

@@ -18,10 +18,9 @@ LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 
 
 class Page(NamedTuple):
-    """The metadata in the key of a page, which is a batch of one namespace's older checkpoints.
+    """The metadata of a stored batch of old checkpoints, parsed from the batch's key.
 
-    Keys sort newest first. Each key also holds the highest checkpoint id and entry number up to its
-    page, so a reader can stop listing early.
+    Keys sort newest first. The `_so_far` fields cover all older batches, so readers can stop early.
     """
 
     key: bytes
@@ -49,19 +48,19 @@ class ThreadKeys:
         return key.removeprefix(self.data).partition(b"/")[0].decode()
 
     def renewal(self, area: str) -> bytes:
-        """Return the marker key that expires when the thread's data keys need their TTL renewed."""
+        """Return a key used as a timer: once it expires, the thread's TTLs are due for renewal."""
         return b"%b%b/renewed" % (self.data, area.encode())
 
     def pages(self, area: str, namespace: str | None = None) -> bytes:
-        """Return the key prefix of the older checkpoints of one namespace, or of all."""
+        """Return the key prefix of the thread's archived checkpoints, in `namespace` if given."""
         start = b"%b%b/page/" % (self.data, area.encode())
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the key for a page: a stored batch of old checkpoints (`ids`) and their writes.
+        """Return the key that stores a batch of old checkpoints (`ids`) under the prefix `area`.
 
-        `area` is a key prefix, and `last` the log position of the page's last entry. `so_far`
-        summarizes this page and all earlier ones.
+        So that readers can skip batches, the key includes the range of `ids`, the batch's highest
+        sequence number (`last`), and the count and maxima of all batches up to this one (`so_far`).
         """
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
@@ -73,7 +72,7 @@ class ThreadKeys:
         return b"%b%b/value/" % (self.data, area.encode())
 
     def value(self, area: str, epoch: int, number: int) -> bytes:
-        """Return the key prefix of a large value's chunks. Prefixes sort by run, then `number`."""
+        """Return the key prefix of a large value's chunks. It sorts by `epoch`, then `number`."""
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
     def pieces(self, area: str, large: BlobRef) -> list[bytes]:
@@ -81,7 +80,7 @@ class ThreadKeys:
         return [b"%b%d" % (start, index) for index in range(-(-large.size // PIECE_BYTES))]
 
     def split(self, area: str, large: BlobRef, value: bytes) -> dict[bytes, bytes]:
-        """Split `value` into chunks. Return {key: chunk}, with the keys that `large` refers to."""
+        """Split a large `value` into chunks, and return {storage key: chunk}."""
         return {
             key: value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
             for index, key in enumerate(self.pieces(area, large))
@@ -101,7 +100,7 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Return (run number, value number within that run) from the key of a large value's chunk."""
+    """Parse the key of a large value's chunk into (writer's epoch, value's serial number)."""
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 
@@ -111,7 +110,7 @@ def id_bound(checkpoint_id: str) -> bytes:
 
 
 def items_prefix(prefix: str, namespace: tuple[str, ...]) -> bytes:
-    """Return the prefix of the store's items in a namespace and in all namespaces below it."""
+    """Return the key prefix of the LangGraph store items in `namespace` and its descendants."""
     return b"/".join([escape(prefix), b"item", *map(escape, namespace), b""])
 
 

@@ -142,10 +142,10 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Handle a `Command(resume=...)` value that an earlier run left in the checkpoint `found`.
+        """Keep `run` from wrongly reusing an earlier run's `Command(resume=...)` value.
 
-        If another run may still use the value, `run` checks its own resume values against it. A
-        value that is outdated, or that `run` cannot check, is removed from the pending writes.
+        If another run may still use the value, it is remembered for a later conflict check. If it
+        is outdated, or no such check is possible, it is removed from `found.pending_writes`.
         """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
@@ -221,7 +221,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
     ) -> Mapping[str, DeltaChannelHistory]:
-        """Return for each delta channel its last snapshot and the writes since."""
+        """Return each LangGraph `DeltaChannel`'s last full value, and the writes made after it."""
         return self._connection.run(self._delta_history(config, channels))
 
     async def aget_delta_channel_history(
@@ -258,7 +258,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        """Store a checkpoint. Raises a ThreadConflictError if the run is refused."""
+        """Store a checkpoint. Raises ThreadConflictError if this run may not write the thread."""
         self._settle(config)
         run, work = self._put(config, checkpoint, metadata, new_versions)
         return run.activity.write(run.thread, work)

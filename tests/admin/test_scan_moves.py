@@ -245,7 +245,9 @@ def test_replica_with_a_stale_view_of_the_ring_is_excluded_from_the_scan_quorum(
     run(scenario())
 
 
-def test_verify_compares_the_current_owners(tmp_path: Path) -> None:
+def test_replica_verification_compares_the_new_owners_after_a_partition_has_moved(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, *_) = await with_two_copies(cluster)
@@ -316,7 +318,7 @@ def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Pat
     run(scenario())
 
 
-def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
+def test_verify_gives_replicas_longer_to_converge_during_a_partition_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A partition refuses writes during a transfer, so its copies may differ for longer."""

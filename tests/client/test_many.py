@@ -167,7 +167,7 @@ def test_batch_get_size_adapts_to_value_size() -> None:
     run_scenario(scenario)
 
 
-def test_batch_put_sends_each_part_before_preparing_next() -> None:
+def test_put_many_sends_each_batch_before_preparing_the_next() -> None:
     """Sending early lets the cluster process one part while the client prepares the next."""
 
     class Counting(Slow):

@@ -55,7 +55,7 @@ def write(cluster, prefix, rows):
 
 @pytest.mark.parametrize("codec", [None, "bytes"])
 @pytest.mark.parametrize("siblings", ["error", "list", last_write_wins])
-def test_shared_value_is_read_into_a_dataset_as_one_encoded_value(cluster, client, siblings, codec):
+def test_crdt_is_read_into_a_dataset_as_one_encoded_value(cluster, client, siblings, codec):
     rows = rows_of(cluster, "good/", siblings, codec)
     if siblings == "list":
         rows = [(key, value) for key, (value,) in rows]
@@ -64,7 +64,7 @@ def test_shared_value_is_read_into_a_dataset_as_one_encoded_value(cluster, clien
 
 
 @pytest.mark.parametrize("codec, plain", [("json", 7), ("utf8", "7"), ("msgpack", ord("7"))])
-def test_dataset_read_with_a_codec_decodes_both_shared_and_plain_values(
+def test_dataset_read_with_a_codec_decodes_both_crdts_and_plain_values(
     cluster, client, codec, plain
 ):
     wanted = CONTENTS | {b"plain": plain}
@@ -72,7 +72,7 @@ def test_dataset_read_with_a_codec_decodes_both_shared_and_plain_values(
     assert dict(rows_of(cluster, "good/", "list", codec)) == {k: [v] for k, v in wanted.items()}
 
 
-def test_shared_values_copied_through_a_dataset_can_be_read_and_changed(cluster, client, tmp_path):
+def test_crdts_copied_through_a_dataset_can_be_read_and_changed(cluster, client, tmp_path):
     rows = rows_of(cluster, "good/")
     client.shared_set("copy/cart").add("overwritten")
     with (
@@ -89,7 +89,7 @@ def test_shared_values_copied_through_a_dataset_can_be_read_and_changed(cluster,
     assert client.shared_set("good/cart").read() == CART
 
 
-def test_exported_shared_value_contains_no_clock_metadata_of_its_source_key(cluster, client):
+def test_exported_crdt_contains_no_clock_metadata_of_its_source_key(cluster, client):
     client.shared_set("compacted").update("ab")
     client.shared_set("compacted").discard("a")
     [stored] = client.get("compacted").values

@@ -88,7 +88,7 @@ def test_first_seen_calls_with_the_same_call_id_report_the_same_keys_as_new(tmp_
     on_cluster(tmp_path, scenario)
 
 
-def test_large_first_seen_call_is_split_and_one_coordinator_serves_all_clients_of_a_set(tmp_path):
+def test_large_calls_from_several_clients_are_deduplicated_by_a_single_coordinator(tmp_path):
     async def scenario(cluster, exact):
         assert all(await exact.first_seen(range(0, 600, 2)))
         for _ in range(3):
@@ -224,7 +224,7 @@ def test_key_that_could_not_be_stored_is_not_reported_as_new(tmp_path, monkeypat
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_succeeds_if_its_checksum_write_is_refused_once_for_full_memory(
+def test_first_seen_succeeds_despite_one_out_of_memory_error_while_storing_its_checksum(
     tmp_path, monkeypatch
 ):
     def refuse_first_record(server, refused):
@@ -354,7 +354,7 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_identical_failed_calls_are_each_resumed_by_exactly_one_retry():
+def test_two_failed_calls_with_the_same_arguments_are_resumed_by_one_retry_each():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 

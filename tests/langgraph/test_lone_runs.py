@@ -148,7 +148,7 @@ def test_failed_runs_do_not_accumulate_while_their_thread_stays_in_use(in_virtua
 
 
 @pytest.mark.extended
-def test_turn_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time):
+def test_thread_lock_is_released_when_its_with_block_is_cancelled(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), says("a"), says("last", 1))
         for delay_ms in range(0, 130, 10):  # while it is taken, held and given back
@@ -402,7 +402,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
-def test_nested_invoke_in_a_thread_pool_conflicts_unless_contextvars_are_copied(saver):
+def test_graph_invoked_from_a_thread_pool_conflicts_with_its_parent_without_copy_context(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:
@@ -514,7 +514,7 @@ async def fork(saver, old):
 
 
 @pytest.mark.parametrize(("write", "is_old"), [(add_a_note, False), (rate, False), (fork, True)])
-def test_direct_checkpointer_write_that_cannot_conflict_succeeds_after_another_run(
+def test_harmless_write_to_a_checkpoint_succeeds_after_another_run_advanced_the_thread(
     compare, write, is_old
 ):
     async def program(saver):
@@ -648,7 +648,7 @@ def test_metadata_accepts_the_same_values_as_the_sql_checkpointers(saver):
 @pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("end", ["fails", "returns beside a question", "times out", "AnyIO"])
-def test_background_worker_that_outlives_its_graph_node_starts_separate_runs(
+def test_graphs_invoked_by_a_background_task_after_its_parent_run_ended_are_separate_runs(
     in_virtual_time, end, durability
 ):
     async def scenario(saver):

@@ -48,7 +48,9 @@ async def take(saver, **options):
         await step(saver, by="next")
 
 
-def test_turn_lock_is_renewed_and_refuses_other_runs_before_their_nodes_start(in_virtual_time):
+def test_thread_lock_is_renewed_and_other_runs_fail_before_executing_any_graph_node(
+    in_virtual_time,
+):
     paid = []
 
     async def pay(state):
@@ -76,7 +78,7 @@ def test_turn_lock_is_renewed_and_refuses_other_runs_before_their_nodes_start(in
     in_virtual_time(scenario)
 
 
-def test_waiting_callers_get_the_turn_lock_one_after_another(in_virtual_time):
+def test_waiting_callers_get_the_thread_lock_one_after_another(in_virtual_time):
     async def scenario(saver):
         async def count():
             async with saver.turn("t", wait_s=60):
@@ -92,7 +94,7 @@ def test_waiting_callers_get_the_turn_lock_one_after_another(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_taking_the_turn_lock_fences_off_a_run_that_began_earlier(in_virtual_time):
+def test_locking_a_thread_fences_off_a_run_that_began_earlier(in_virtual_time):
     async def scenario(saver):
         await step(saver, x=1)
         before = await saver.aget_tuple(on())
@@ -104,7 +106,7 @@ def test_taking_the_turn_lock_fences_off_a_run_that_began_earlier(in_virtual_tim
     in_virtual_time(scenario)
 
 
-def test_turn_lock_is_free_one_ttl_after_its_holder_has_died(in_virtual_time):
+def test_thread_lock_is_free_one_ttl_after_its_holder_has_died(in_virtual_time):
     async def scenario(saver):
         cut_off(dead := twin(saver))
         await elsewhere(dead.turn("t", ttl_s=2).__aenter__())
@@ -115,7 +117,7 @@ def test_turn_lock_is_free_one_ttl_after_its_holder_has_died(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_turn_lock_holder_cannot_write_once_its_lease_expires_even_without_a_new_holder(
+def test_lock_holder_cannot_write_once_its_lease_expires_even_without_a_new_holder(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -132,7 +134,7 @@ def test_turn_lock_holder_cannot_write_once_its_lease_expires_even_without_a_new
     in_virtual_time(scenario)
 
 
-def test_turn_lock_stays_held_if_its_lease_outlasts_an_outage(in_virtual_time):
+def test_thread_lock_stays_held_if_its_lease_outlasts_an_outage(in_virtual_time):
     async def scenario(saver):
         heal = cut_off(saver)
         async with saver.turn("t", ttl_s=1) as turn:
@@ -161,7 +163,7 @@ def test_lock_holder_cannot_write_after_its_lease_expired_unnoticed(in_virtual_t
     in_virtual_time(scenario)
 
 
-def test_caller_whose_turn_lock_expires_during_acquisition_does_not_displace_the_next_holder(
+def test_lock_that_expires_while_being_acquired_does_not_displace_the_next_holder(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -181,7 +183,7 @@ def test_caller_whose_turn_lock_expires_during_acquisition_does_not_displace_the
     in_virtual_time(scenario)
 
 
-def test_turn_lock_leaves_no_stored_key_for_an_empty_or_deleted_thread(in_virtual_time):
+def test_locking_an_empty_or_deleted_thread_leaves_no_stored_key(in_virtual_time):
     async def scenario(saver):
         async with saver.turn("t"):
             waiter = elsewhere(take(saver, wait_s=60))
@@ -200,7 +202,7 @@ def test_turn_lock_leaves_no_stored_key_for_an_empty_or_deleted_thread(in_virtua
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True], ids=["directly", "through a wrapper"])
-def test_turn_lock_in_a_generator_holds_when_resumed_in_another_context(
+def test_thread_lock_stays_held_if_a_generator_resumes_in_another_contextvars_context(
     in_virtual_time, is_wrapped
 ):
     """Starlette, for one, resumes a generator in a new copy of the context each time."""
@@ -236,7 +238,7 @@ def test_turn_lock_in_a_generator_holds_when_resumed_in_another_context(
     in_virtual_time(scenario)
 
 
-def test_turn_lock_is_kept_on_a_cluster_too_old_for_the_renew_operation(
+def test_thread_lock_stays_held_on_a_cluster_too_old_for_the_renew_operation(
     in_virtual_time, monkeypatch
 ):
     monkeypatch.setattr("dynamo_ray.server.node.server.FIRST_REVISION", Level.REDIS * REVISIONS)

@@ -87,7 +87,7 @@ def test_c_and_python_find_the_same_garbage_and_propose_the_same_tombstones(monk
 
 
 @pytest.mark.extended
-def test_damaged_registers_and_arguments_do_not_crash_the_c_rules() -> None:
+def test_damaged_registers_and_arguments_do_not_crash_the_garbage_collection_in_c() -> None:
     rules, rng = CompiledGarbageRules(native.module()), random.Random(1)
     for seed in range(1500):
         acceptor = random_acceptor(seed)

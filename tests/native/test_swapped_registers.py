@@ -38,7 +38,7 @@ def test_c_and_python_store_log_and_roll_back_the_same_registers(seed):
 
 
 @pytest.mark.parametrize("row", [(2, b"k", b""), (0, b"k"), (0, b"k", 1), (None, b"k", b"")])
-def test_malformed_row_raises_and_stores_nothing(row):
+def test_malformed_register_update_raises_and_stores_nothing(row):
     maps = [new_map()]
     with pytest.raises((IndexError, TypeError)):
         module().swap_registers(maps, [row], {}, {}, 1)

@@ -100,7 +100,7 @@ def test_write_conflict_reruns_the_commands_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
-def test_commands_that_shared_a_read_are_resent_as_atomic_operations_after_a_write_conflict():
+def test_batched_commands_are_resent_as_atomic_operations_if_their_compare_and_set_fails():
     driver = Driver()
     for line in ["INCR a"] * 10 + ["EXPIRE a 5"]:
         driver.add(line)
@@ -129,7 +129,7 @@ def test_queued_additions_to_a_key_are_one_addition_and_each_gets_its_own_total(
     assert [driver.replies(job) for job in jobs] == [[101], [96], [116], [117]]
 
 
-def test_refused_sum_of_additions_is_decided_for_each_command_after_a_read():
+def test_if_merged_increments_overflow_only_the_overflowing_command_fails():
     driver, held = Driver(), b"%d" % (2**63 - 2)
     fits, overflows = driver.add("INCR a"), driver.add("INCR a")
     driver.answer(*driver.asks(), (Outcome.REFUSED, 1, held))
@@ -148,7 +148,7 @@ def test_writes_are_not_merged_if_they_differ_in_kind_or_one_could_overflow(line
     assert len(operations(*driver.asks())) == 2
 
 
-def test_timed_out_addition_is_left_out_of_the_sum():
+def test_timed_out_incrby_is_left_out_when_increments_are_merged():
     driver = Driver()
     driver.add("INCR a")
     late = driver.add("INCRBY a 10")
@@ -262,9 +262,7 @@ def test_slow_requests_hold_up_other_keys_only_briefly():
 
 
 @pytest.mark.parametrize("before, after, waits", [(1, 1, False), (20, 20, False), (20, 1, True)])
-def test_write_batch_waits_briefly_for_recently_answered_clients_to_write_again(
-    before, after, waits
-):
+def test_write_batch_is_delayed_briefly_if_more_writes_are_expected(before, after, waits):
     driver = Driver()
     for n in range(before):
         driver.add(f"SET k{n} 1")

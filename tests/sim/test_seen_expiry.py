@@ -47,7 +47,7 @@ def test_expired_lease_returns_after_a_restart_only_if_no_client_saw_it_expire(r
     assert (play(run, listing), play(run, get)) == (([], None) if look else ([b"lease"], b"v"))
 
 
-def test_listing_fails_if_it_cannot_commit_an_expiry(run, monkeypatch):
+def test_key_listing_fails_if_paxos_cannot_commit_that_a_key_has_expired(run, monkeypatch):
     async def fails(exact):
         with pytest.raises(UnavailableError):
             await listing(exact)
@@ -56,7 +56,7 @@ def test_listing_fails_if_it_cannot_commit_an_expiry(run, monkeypatch):
     play(run, fails)
 
 
-def test_listing_keeps_a_lease_whose_expiry_full_disks_have_rolled_back(run):
+def test_expired_key_is_still_listed_if_full_disks_cannot_record_its_expiry(run):
     for node in run.cluster.nodes:
         node.fill(True)
     assert (play(run, listing), play(run, get)) == ([b"lease"], b"v")

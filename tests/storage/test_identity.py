@@ -243,7 +243,7 @@ def test_empty_directory_gets_the_given_node_id_or_a_new_one() -> None:
     assert Store.open(disk, opening(node_id=NODE, name="renamed")).identity.node_id == NODE
 
 
-def test_empty_directory_counts_as_incomplete_except_at_the_first_start() -> None:
+def test_empty_data_directory_counts_as_data_loss_except_at_the_first_start() -> None:
     assert looked_at(MemoryDisk()).complete
     lost = MemoryDisk()
     assert looked_at(lost, first_start=False).doubted == frozenset(range(8))

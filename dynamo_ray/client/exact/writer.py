@@ -1,4 +1,4 @@
-"""Sends a client's writes to exact keys, and retries them without applying any write twice."""
+"""Sends a client's writes to linearizable keys, and retries them without applying any twice."""
 
 from __future__ import annotations
 

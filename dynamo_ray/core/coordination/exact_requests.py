@@ -90,12 +90,12 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
 
     @property
     def inline_room(self) -> int:
-        """The weight of the writes that C code may have in flight without reporting them."""
+        """The bytes of writes that the C fast path may have in flight without asking Python."""
         is_full = self._fairness.waiting or self._unanswered >= self._limits.in_flight
         return 0 if is_full else self._limit.light_room
 
     def can_replay(self, routed_by: RoutingContext) -> bool:
-        """Return whether `take_over` would send writes to the same owners as `routed_by` does."""
+        """Return whether the ring and the suspected nodes are still the same as in `routed_by`."""
         return routed_by.ring is self.routing.ring and routed_by.suspected == self.routing.suspected
 
     def wakes_at(self) -> float | None:

@@ -1,11 +1,11 @@
-"""Bulk rounds: one Paxos accept for all writes of a request, with one message to each owner.
+"""Batched Paxos: a *bulk round* commits a request's writes with one Accept to each replica.
 
-    Operate ──► proposals (bulk_rules.py) ──► Accept ──► a majority has accepted all ──► ExactDone
-       │                                         │
-       └─ other operations ──► `Proposer` ◄──────┘ refused, timed out, or the owners changed
+It skips the prepare phase where that is safe (bulk_rules.py). Other operations get a Paxos round
+per key (`Proposer`), as does the batch if it is refused, times out, or the replicas change.
 
-The proposer accepts conditional ballots only after another owner has. Otherwise an outdated base
-would get the highest ballot, and a later prepare would lose an acknowledged write.
+If no majority has promised the ballot yet, the proposer computes the new value from its own copy,
+which may be stale. So it accepts that value only after another replica has. Otherwise a stale value
+could get the highest ballot, and a later prepare would lose an acknowledged write.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class BulkRound:
 
 
 class BulkProposer(Proposer):
-    """A proposer that runs the usual writes in bulk rounds, and all else in a round per key."""
+    """A Paxos proposer that batches a request's writes into one round where possible."""
 
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         super().__init__(me, acceptor, ring, page_bytes)
@@ -91,7 +91,7 @@ class BulkProposer(Proposer):
         return super().on_operate(to, message, expires_ms, now_ms, refused) if out is None else out
 
     def on_accept(self, to: ReplyTo, message: Accept, now_ms: int) -> list[Effect]:
-        """Vote on any owner's bulk round, and reply to `to` once the votes are fsynced."""
+        """Vote on a batched Paxos Accept, and reply to `to` once the votes are fsynced."""
         registers = self._acceptor.registers
         rows, reply = self.rules.vote(self._acceptor, message, now_ms)
         changed = [registers.put(rows)] if rows else []
@@ -100,7 +100,7 @@ class BulkProposer(Proposer):
     def on_accepted(
         self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
-        """Count the reply of the owner `node` to a bulk round, which is None if it was lost."""
+        """Count the vote of `node` on a batched Paxos Accept. `reply` is None if it was lost."""
         self.now_ms = max(self.now_ms, now_ms)
         if not isinstance(reply, Accepted) or reply.refused:
             return self._on_not_accepted(node, request, reply)
@@ -131,7 +131,7 @@ class BulkProposer(Proposer):
         return out + super().on_tick(now_ms, unreachable)
 
     def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect] | None:
-        """Begin a request with a bulk round, or return None if no operation qualifies for one."""
+        """Start one Paxos round for all writes that can be batched. Return None if none can."""
         me, quorum, now_ms = self._me, self.quorum, self.now_ms
         owners = self._ring.owners(message.partitions[0])
         others = [node for node in owners if node != me and node not in self._unreachable]
@@ -167,7 +167,7 @@ class BulkProposer(Proposer):
         return accept.bases.count(None) == len(accept.bases) or self.quorum == 1
 
     def _vote_too(self, bulk: BulkRound, sent: Accept) -> list[Effect]:
-        """Accept a round's keys at this node, now that a majority has promised all ballots."""
+        """Cast this node's own vote on a batch that it proposed, once a majority has promised."""
         bulk.has_own_vote, bulk.asked = True, bulk.asked + 1
         bases = [None] * len(sent.keys)
         own = Accept(sent.following, sent.keys, sent.partitions, sent.ballots, sent.contents, bases)
@@ -210,7 +210,7 @@ class BulkProposer(Proposer):
         return out
 
     def _abandon(self, id_: bytes) -> list[Effect]:
-        """End a bulk round, and retry each of its writes with a prepare under a new ballot."""
+        """Give up a batched Paxos round, and retry each of its writes in a full round."""
         bulk = self._bulks.pop(id_)
         self._in_bulk.difference_update(bulk.places)
         request = bulk.request or PendingRequest(bulk.to, bulk.message, bulk.expires_ms)
@@ -226,7 +226,7 @@ class BulkProposer(Proposer):
 
 
 def _unique_rows(keys: Sequence[bytes]) -> Sequence[int]:
-    """Return the indexes of the keys that occur once. A repeated key gets one round of its own."""
+    """Return the indexes of the keys that occur only once, since only those can be batched."""
     if len(set(keys)) == len(keys):
         return range(len(keys))
     counts = Counter(keys)

@@ -1,8 +1,7 @@
-"""The journal of automatic node changes: which coordinator leads, and what it has begun.
+"""The journal of the coordinator that adds and removes nodes as Ray's machines come and go.
 
-The journal is kept in Ray, and each version can be written only once. The leader writes a decision
-before it acts on it, so two coordinators never act on different decisions, and a successor
-finishes what was begun.
+This leader records each decision before acting, so that a successor can finish it. The journal is
+kept in Ray, and each version can be written only once, so two leaders never act on rival decisions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The choice of a machine for a node that replaces another, so that copies stay apart."""
+"""Chooses the machine for a replacement node, keeping replicas spread over zones and machines."""
 
 from __future__ import annotations
 

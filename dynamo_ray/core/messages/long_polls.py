@@ -1,12 +1,12 @@
-"""The two ends of a subscription: watches that one process keeps at another, with long polls.
+"""Long polling, by which one process is notified of changes to the keys that it watches.
 
     Subscription ── Poll 1: add watches ──────► Subscribers    holds the poll
                  ── Poll 2: add, drop some ───►                answers poll 1, holds poll 2
-                 ◄─ Notices ───────────────────                a watch has ended, or HOLD_S is over
+                 ◄─ Notices ───────────────────                a watch has fired, or HOLD_S is over
 
 A client subscribes at one coordinator, and a coordinator at each node. One poll serves all of a
 subscriber's watches, so an idle watch causes no work. If a poll fails or is out of order, the
-subscriber treats all its watches as ended. A notification is therefore never lost.
+subscriber assumes that all its keys may have changed. A notification is therefore never lost.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class Subscribers:
             self._ready[one] = None
 
     def notify(self, watch: Watch) -> None:
-        """Queue a change notification for each subscriber of a (key, version); end the watch."""
+        """Queue a change notification for all subscribers of `watch`, and remove the watch."""
         if (subscribers := self._by_watch.pop(watch, None)) is not None:
             for one in subscribers:
                 del one.watches[watch]

@@ -1,11 +1,11 @@
-"""The owners' replies to a quorum read of linearizable keys, which needs no Paxos round.
+"""The replicas' replies to a quorum read of linearizable keys, which needs no Paxos round.
 
 If a majority gives the same reply, its value is committed, and no later one was committed before
-the read began. Any other outcome is left to a proposer. The layout, with big-endian integers:
+the read began. Otherwise the read falls back to Paxos. A reply's layout, with big-endian integers:
 
     has a value (u8), version (u64), lifetime in ms (u64), length (u16), stamp, value
 
-The stamp is the partition's acceptor ids followed by the accepted ballot.
+The stamp is the ids of the partition's Paxos acceptors, followed by the accepted ballot.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def has_value(read_reply: bytes | None) -> bool:
 def most_common(
     read_replies: Sequence[bytes | None], ages_ms: Sequence[int]
 ) -> tuple[bytes, list[int]]:
-    """Return the owners' most frequent read reply, and the value's age at each agreeing owner."""
+    """Return the most common read reply, and the ages reported by the replicas that gave it."""
     best = max(filter(None, read_replies), key=read_replies.count, default=b"")
     return best, [age_ms for one, age_ms in zip(read_replies, ages_ms, strict=True) if one == best]
 

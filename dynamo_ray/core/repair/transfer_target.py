@@ -96,9 +96,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Identify the replica that this node is receiving in transfer `token` of `partition`.
+        """Return which replica an incoming transfer moves, or None if its `token` is unknown.
 
-        Return (its index in `Ring.slots`, its ownership version), or None for an unknown transfer.
+        The result is the replica's index in the ring's owner table, and the version of that entry.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

@@ -34,9 +34,9 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 
 
 class Edit(NamedTuple):
-    """A change of a shared set, dict or flag: entries to add, and a test for entries to remove.
+    """A change to a CRDT set, dict or flag: entries to add, and a predicate for those to remove.
 
-    `scope` lists the items or dict fields that the test `removes` can match; ANYTHING means all.
+    `scope` lists the items or dict fields that the predicate can match; ANYTHING means all.
     """
 
     adds: tuple[Entry, ...] = ()
@@ -45,17 +45,17 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the `Edit.scope` values that cover `entry`: itself, its dict field, and ANYTHING."""
+    """Return the selectors that match a CRDT entry: itself, its dict field, and the wildcard."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
 
 
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
-    """Return the entries that `edit` removes, by id, searching each sibling and not their merge.
+    """Return {id: entry} for the CRDT entries that `edit` removes from any of the `siblings`.
 
-    A compacted sibling may lack an entry merely because the entry was dropped as a duplicate, or by
-    a removal that has reached fewer than W nodes. A removal written as a delta can rely on neither.
+    Searching their merge would miss entries that a compaction dropped as duplicates, or whose
+    removal has reached fewer than W nodes. Such entries could reappear unless removed here too.
     """
     found: dict[Name, Entry] = {}
     if edit.removes is not None:
@@ -135,9 +135,9 @@ def _is_item_of(field: str, entry: Entry) -> bool:
 
 
 def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
-    """Return a dict's fields, sorted by name.
+    """Build a CRDT dict's {field: value} from its entries, sorted by field.
 
-    Of concurrent assignments, the latest by its writer's clock wins. A set wins over all of them.
+    Among concurrent assignments to a field, a set value wins, or else the latest timestamp.
     """
     fields: dict[str, Field] = {}
     sets: dict[str, set[Item]] = {}
@@ -155,7 +155,7 @@ def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
 
 
 def assign(fields: Mapping[str, Field], wall_ms: int) -> Edit:
-    """Return the edit that assigns these dict fields, removing their observed values."""
+    """Return the edit that sets these fields of a CRDT dict, replacing the values seen so far."""
     adds: list[Entry] = []
     for field, content in fields.items():
         if isinstance(content, bytes):

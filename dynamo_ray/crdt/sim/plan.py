@@ -1,4 +1,4 @@
-"""The parameters of a simulated run with shared values."""
+"""The parameters of a simulated run that tests CRDTs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dynamo_ray.sim.virtual.world import World
 
 
 def draw_shared_plan(world: World) -> Plan:
-    """Draw the parameters of a simulated run whose only clients use shared values."""
+    """Choose random parameters for a simulated run in which all clients use CRDTs."""
     plan, rng = draw_plan(world), world.stream("shared")
     if not plan.changes and rng.random() < 0.25:
         plan = with_membership_changes(plan, rng)

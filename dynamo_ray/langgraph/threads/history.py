@@ -1,4 +1,4 @@
-"""Reading checkpoints in LangGraph's terms: one, a list, and the history of delta channels."""
+"""Reads a thread's stored checkpoints and channel histories, and returns LangGraph's types."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ class ThreadListing:
 async def delta_history(
     serde: SerializerProtocol, snapshot: Snapshot, child: CheckpointEntry, channels: Sequence[str]
 ) -> dict[str, DeltaChannelHistory]:
-    """Return for each channel the nearest stored value before `child`, and the writes since."""
+    """Return each channel's last full value before checkpoint `child`, and the writes after it."""
     histories: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
     decoder, remaining = Decoder(serde, snapshot), set(channels)
     while remaining and child.parent is not None:

@@ -131,12 +131,12 @@ class RegisterStore:
         self._writer.write_soon()
 
     def lend_log(self, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Hand the log to the C code for about `max_bytes`, or return None if Python needs it."""
+        """Lend the log to the C fast path to append about `max_bytes`. Return None if busy."""
         log = self._plain_log()
         return None if log is None else self._appends.lend(log, max_bytes, bind)
 
     def take_back_log(self, borrowed: BorrowedVoteLog | None, *end: int) -> None:
-        """Record what the C code has logged, if it has borrowed the log, and write what is left."""
+        """Take the log back from the C fast path, account for its appends, and resume writing."""
         if borrowed is not None:
             self._appends.take_back(borrowed, *end)
             self._on_logged(borrowed.written, sum(map(size_of, borrowed.written)))
@@ -201,7 +201,7 @@ class RegisterStore:
         self._maybe_snapshot()
 
     def _plain_log(self) -> DurableLog | None:
-        """Return the log, unless the next append must also write other files."""
+        """Return the log, or None if there is none or metadata files must be updated with it."""
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 
     def _start_append(self, batch: list[PersistVotes]) -> bool:

@@ -362,7 +362,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
-    """Return whether the clock of `observed`, or of any logged state, covers a minted version."""
+    """Return whether a new version ever reached the state `observed`, or any node's log."""
     # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
     # context, the retry replaces only what the next node holds (rule put-modes).
     logged = (event.state for event in oracle.history.states.get(minted.key, ()))

@@ -18,7 +18,7 @@ def operate(disk: Disk, kind: Kind, value: bytes | None, refusal: Refused | None
     return disk.owner.on_request("c", asked, 10_000, 0, refusal)
 
 
-def test_full_node_refuses_exact_puts_but_not_gets_and_deletes() -> None:
+def test_node_out_of_memory_refuses_linearizable_puts_but_not_gets_and_deletes() -> None:
     disk = Disk()
     (reply,) = operate(disk, Kind.PUT, b"value", FULL)
     (failure,) = reply.message.failures

@@ -98,7 +98,7 @@ def test_transfer_target_becomes_a_voter_even_if_the_source_never_voted_due_to_a
     assert target.owner.acceptor.votes_for(0)
 
 
-def test_right_to_vote_survives_two_transfers_via_a_node_with_a_full_disk() -> None:
+def test_replica_can_vote_in_paxos_after_moving_through_a_node_with_a_full_disk() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)

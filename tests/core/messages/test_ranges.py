@@ -113,7 +113,7 @@ def test_concurrent_and_later_range_requests_share_a_single_sort_of_the_keys(
 
 
 @native
-def test_new_range_request_does_not_restart_the_incremental_key_sort_of_the_c_table(
+def test_new_range_request_does_not_restart_a_key_sort_in_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 40)
@@ -163,7 +163,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_background_key_sort_does_not_resume_before_its_pause_is_over(
+def test_paused_background_key_sort_ignores_early_wakeups(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)

@@ -103,7 +103,7 @@ def test_tombstone_removal_is_refused_if_its_sender_does_not_know_a_new_node(kin
     assert check_epoch(after, nothing, nothing, message, epoch_for(before, message)) == OTHER_EPOCH
 
 
-def test_local_repair_write_is_refused_for_a_write_blocked_or_unowned_partition(
+def test_node_does_not_repair_its_copy_of_a_partition_that_it_is_handing_off_or_does_not_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """After the last comparison, a repaired key would never reach the slot's target."""
@@ -125,7 +125,7 @@ def test_local_repair_write_is_refused_for_a_write_blocked_or_unowned_partition(
 # The source.
 
 
-def test_possibly_incomplete_partition_is_not_offered_to_its_target() -> None:
+def test_node_does_not_transfer_a_partition_for_which_it_may_have_lost_writes() -> None:
     """The target would count as complete, although the source may have lost writes."""
     source = source_at(requested())
     source._replica.doubted = frozenset({0})
@@ -169,7 +169,7 @@ def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     assert not at.target.promised
 
 
-def test_transfer_is_cancelled_if_its_target_node_is_made_the_replacement_of_its_source() -> None:
+def test_transfer_is_cancelled_if_the_receiving_node_replaces_the_sending_node() -> None:
     taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
@@ -199,7 +199,7 @@ def answer_of(question: Any) -> Any:
     return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
-def test_transfer_that_commits_while_a_ring_change_is_being_published_joins_the_next_one() -> None:
+def test_transfer_committed_during_a_ring_update_is_published_in_the_next_update() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
     source = source_at(requested())
     asked = source.on_tick(1000, frozenset())

@@ -228,7 +228,7 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
     assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
 
 
-def test_node_reports_a_partition_as_stray_if_it_lost_ownership_without_sending_the_data() -> None:
+def test_node_reports_a_partition_that_it_no_longer_owns_but_has_not_handed_off() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
     assert node.strays == 0
@@ -259,7 +259,7 @@ def test_source_sends_transferred_keys_to_the_replacement_of_a_lost_target() -> 
     assert at.held(C) == keys(3) and at.held(A) == {}
 
 
-def test_transfer_target_keeps_delivered_hinted_copies_of_the_partition_it_is_receiving() -> None:
+def test_node_keeps_keys_after_hinted_handoff_if_their_partition_is_moving_to_it() -> None:
     """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):

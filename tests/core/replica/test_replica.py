@@ -128,7 +128,7 @@ def test_replicated_write_is_still_acknowledged_after_an_earlier_log_append_fail
     assert node.on_merge("peer", merge_of(b"x", held))[-1].after == 3  # positions are not reused
 
 
-def test_read_reply_is_flagged_complete_only_for_owned_partitions_without_possible_loss() -> None:
+def test_read_reply_is_flagged_incomplete_if_the_node_is_no_owner_or_may_have_lost_writes() -> None:
     node = replica()
     assert node.on_fetch("co", Fetch([b"k"], [OWNED]))[0].message.complete
     assert not node.on_fetch("co", Fetch([b"k"], [FOREIGN]))[0].message.complete

@@ -126,7 +126,7 @@ def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
         assert run.ray.removals == {run.cluster.node("n3").id: run.cluster.node("n4").id}
 
 
-def test_node_on_the_leaders_isolated_machine_is_replaced_even_without_a_spare_machine():
+def test_node_cut_off_together_with_the_leader_is_replaced_even_without_a_spare_machine():
     with started() as run:
         assert run.ray.journal.leader == "c1"
         run.after(1, lambda: run.ray.split(["m1"]))

@@ -224,7 +224,7 @@ class TestCallerThreads:
         caller_io.test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts
     )
 
-    def test_blocking_calls_stay_correct_while_the_event_loop_reclaims_their_socket(
+    def test_blocking_calls_succeed_if_the_event_loop_takes_over_the_socket_midway(
         self, setup, monkeypatch
     ):
         monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
@@ -242,7 +242,7 @@ class TestCallerThreads:
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
-    def test_calling_thread_never_uses_the_socket_directly_without_native_tls(self, folder):
+    def test_blocking_call_does_no_socket_io_itself_if_tls_runs_in_python(self, folder):
         setup = direct.Setup(1000, str(folder))
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
@@ -251,7 +251,7 @@ class TestPythonCipher:
         finally:
             setup.close()
 
-    def test_calling_thread_leaves_its_requests_to_the_event_loop_without_native_tls(
+    def test_event_loop_handles_blocking_calls_if_tls_runs_in_python(
         self, tmp_path, encrypted, monkeypatch
     ):
         monkeypatch.setattr(caller_io, "wait", lambda condition: None)
