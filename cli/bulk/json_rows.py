@@ -196,9 +196,9 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error message if a column name changes meaning at `row`, and otherwise "".
+        """Check that a name like `a.b` is a literal field name either in all rows or in none.
 
-        `--key a.b` means the field "a.b" in a row that has one, and a nested field in other rows.
+        Returns an error message, or "". In a row without that field, `a.b` means a nested field.
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
@@ -211,9 +211,9 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Strip DynamoDB or MongoDB type wrappers from `row`; return (row, notice for the user).
+        """Convert a row exported by DynamoDB or MongoDB to plain JSON; return (row, user notice).
 
-        Wrappers, such as {"S": "text"}, are kept if --key refers to one, as in `id.S`. For
+        Type wrappers, such as {"S": "text"}, are kept if --key refers to one, as in `id.S`. For
         compatibility, a MongoDB document also keeps them if --key is one plain top-level field.
         """
         plain, export = dynamodb_item(row), DYNAMODB

@@ -63,10 +63,7 @@ codecs.register_error("dynamo_ray.marked", _escape_invalid)
 
 
 class _CountingReader(io.RawIOBase):
-    """A stream wrapper that counts the bytes read.
-
-    Its first read waits for enough bytes to detect the file format, even from a slow pipe.
-    """
+    """A stream wrapper that counts bytes. Its first read waits for enough to detect the format."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -177,9 +174,9 @@ class TextReader:
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """Read and return the rest of an overlong, truncated `line`; return "" for a whole line.
+        """Consume the rest of `line` if it was cut off at the length limit; otherwise return "".
 
-        To save memory, each word is replaced by "x": callers only look for the end of the row.
+        To save memory, the returned text has "x" for each word: callers only need the row's end.
         """
         # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]

@@ -192,7 +192,7 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return the current states of the keys `saved`. Also count keys that the backup lacks."""
+        """Read the backed-up keys' current states from all nodes; count keys not in the backup."""
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):

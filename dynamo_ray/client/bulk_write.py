@@ -1,7 +1,4 @@
-"""Bulk writes: store a stream of items using concurrent requests and bounded memory.
-
-Items with the same key are written in order.
-"""
+"""Writes a stream of items concurrently, in bounded memory, and in order for each key."""
 
 from __future__ import annotations
 

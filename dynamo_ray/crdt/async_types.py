@@ -32,10 +32,10 @@ class _AsyncShared:
         self._key = key
 
     async def delete_key(self) -> None:
-        """Delete the whole key, including its record of what was removed.
+        """Delete the key that stores this shared value, including its record of removed items.
 
-        Call this only once no program writes the key any more, because a concurrent change can
-        bring back all that it has read. `clear` is always safe, but leaves a small value behind.
+        Call this only once no program writes the key any more, because a concurrent writer can
+        bring the deleted items back. `clear` is always safe, but leaves a small value behind.
         """
         await self._key.delete()
 
@@ -223,7 +223,7 @@ class AsyncSharedValues:
         return CrdtKey(self._raw, key_bytes(key), kind, ttl_s)
 
     async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
-        """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""
+        """Raise WrongTypeError if a put or delete would destroy a CRDT that this client opened."""
         if self._opened.needs_check(key, value):
             found = await self._raw.get(key, timeout_s=options.timeout_s)
             check_plain(found.values, is_delete=value is None)

@@ -1,12 +1,10 @@
-"""Finding the run to which a call of the checkpointer belongs.
-
-LangGraph's interface has no notion of a run, so it is derived from the call:
+"""Determines which run of a graph made a checkpointer call, since LangGraph does not say.
 
 - During an invocation, the config holds LangGraph's `Runtime`. Its `stream_writer` lives as long as
   the invocation, and its `control` is one object for the graph and all its subgraphs.
-- Whatever a node does with its own thread while it is running is part of its run.
-- `update_state` and direct callers read and then write in one context, which remembers the read
-  until something else in it uses the thread.
+- A call that a running graph node makes on its own LangGraph thread belongs to that node's run.
+- Outside a graph, as in `update_state`, a read and the writes that follow it in one `contextvars`
+  context form a run, until other code in that context uses the thread.
 - Any other call is a run by itself.
 """
 
@@ -51,7 +49,7 @@ class Invocation:
 
 @dataclass
 class Read:
-    """Holds the GraphRun of a checkpoint read made outside a graph, for a later write to reuse."""
+    """Remembers a checkpoint read made outside a graph, so that later writes join the same run."""
 
     run: GraphRun | None  # mutable, so that any copy of a `contextvars` context can clear it
 
@@ -100,7 +98,7 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the GraphRuns that must record a checkpoint read, the likeliest writer first.
+        """Return the graph runs to which a checkpoint read belongs, any enclosing run first.
 
         Call this, like the other methods, in the `contextvars` context of the checkpointer call.
         """
@@ -124,7 +122,7 @@ class Runs:
         checkpoint_id: str | None,
         child: str = "",
     ) -> GraphRun:
-        """Find or create the GraphRun that will commit a `put` or `put_writes` call."""
+        """Find or create the graph run to which a checkpointer `put` or `put_writes` belongs."""
         invocation = self.invocation(thread, config)
         if invocation and invocation.caller and not invocation.caller.is_running:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)
@@ -169,7 +167,7 @@ class Runs:
             return self._by_control.get((id(control), thread.id))
 
     def _calling_node(self, thread: Thread) -> tuple[Chain, Invocation] | tuple[None, None]:
-        """Return (graph node, invocation) enclosing this call on `thread`, or (None, None)."""
+        """Return the graph node and invocation that the caller runs in, or (None, None)."""
         with self._mutex:
             for node in running_nodes():
                 if invocation := self._by_graph.get((id(node.graph), thread.id)):
@@ -178,7 +176,7 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Forget the caller's last read of a LangGraph thread, so that later writes do not use it."""
+    """Stop attributing the caller's writes to the run in which it last read a LangGraph thread."""
     if read := _read_of(thread):
         read.run = None
 

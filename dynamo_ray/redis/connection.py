@@ -158,7 +158,7 @@ class RedisConnection(asyncio.Protocol):
             self._is_plain = is_ready and has_small_values and pipeline.parser.is_between_commands
 
     def _is_deferred(self) -> bool:
-        """Return whether the input must wait, as this event-loop iteration has run too long."""
+        """Return whether large input must wait for a later event-loop iteration, for fairness."""
         pipeline = self._pipeline
         is_slow = pipeline.parser.held_bytes > QUICK_INPUT_BYTES and not pipeline.is_busy
         return is_slow and self._server.store.budgets.defers(self._on_turn)

@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return (merged column types, key prefixes) of the datasets whose keys may match `prefix`.
+    """Look up the column types for reading the rows under `prefix`; return (types, key prefixes).
 
-    A dataset that was written with a longer or shorter prefix may be unrelated, so it is included
-    only if it has all the key columns that `key` names.
+    The result also covers datasets written with a longer or shorter prefix. These may be unrelated,
+    so they count only if they have all the columns named in `key`.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -188,7 +188,7 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Decode the gossiped `rows` that the `known` views lack. Return a view, or None if invalid."""
+    """Decode a gossiped membership view, skipping entries already `known`; None if malformed."""
     try:
         for view in known:
             rows = unknown_rows(view, rows)

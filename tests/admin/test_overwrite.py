@@ -435,7 +435,9 @@ def test_restore_dry_run_distinguishes_tombstones_older_and_newer_than_the_backu
     run_scenario(scenario)
 
 
-def test_restored_langgraph_thread_does_not_outlive_its_stored_history(run_scenario: Any) -> None:
+def test_restore_renews_the_ttl_of_a_langgraph_thread_and_of_its_history_together(
+    run_scenario: Any,
+) -> None:
     root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
 
     async def scenario(site: Site) -> None:
@@ -492,7 +494,7 @@ def test_deduplication_set_is_restored_as_a_whole(
     run_scenario(scenario)
 
 
-def test_restore_writes_the_id_of_a_deduplication_set_after_the_data_of_the_set(
+def test_restore_writes_the_contents_of_a_deduplication_set_before_the_key_that_names_it(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
@@ -555,7 +557,7 @@ def test_restore_of_only_part_of_a_deduplication_set_is_refused(run_scenario: An
     run_scenario(scenario)
 
 
-def test_restore_ignores_a_stale_replicas_value_whose_tombstone_was_compacted(
+def test_restore_treats_a_key_as_deleted_although_a_stale_replica_still_has_its_value(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 2000)

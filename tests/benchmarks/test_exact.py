@@ -81,7 +81,7 @@ def test_etcd_is_skipped_if_it_is_not_installed(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
-def test_etcd_stores_values_reports_refusals_and_leaves_no_process() -> None:
+def test_etcd_wrapper_stores_values_raises_on_invalid_puts_and_stops_its_processes() -> None:
     async def scenario() -> None:
         etcd = exact.Etcd()
         await etcd.start()

@@ -75,7 +75,7 @@ def test_weight_or_zone_of_wrong_type_is_refused() -> None:
     assert new_member("n6", weight=Decimal("0.5")).weight == 0.5
 
 
-def test_zone_matches_existing_zone_despite_spaces() -> None:
+def test_spaces_around_a_zone_name_do_not_create_a_second_zone() -> None:
     """Stray spaces must not create a second zone, over which replicas would then be spread."""
     assert {check_zone(RING, typed) for typed in ("z", "z\n", " z")} == {"z"}
     assert (check_zone(RING, "eu west\r\n"), check_zone(RING, "")) == ("eu west", "")

@@ -189,7 +189,9 @@ def test_every_replica_matches_a_reference_observed_remove_set(monkeypatch, seed
         assert counts[case] >= len(seeds) // 4, counts
 
 
-def test_compaction_loses_no_addition_that_began_after_the_items_last_removal(monkeypatch, seeds):
+def test_set_compaction_keeps_an_item_that_was_added_again_after_its_last_removal(
+    monkeypatch, seeds
+):
     monkeypatch.setattr(compaction, "SPARE_REPEATS", 0)
     counts = run_histories(monkeypatch, range(2 * len(seeds)), thins=True)
     assert counts["_surplus_repeats"] >= len(seeds) // 4, counts

@@ -203,7 +203,7 @@ def test_next_run_uses_the_resume_value_stored_by_a_run_that_died(saver, again):
 
 
 @pytest.mark.parametrize("durability", DURABILITIES)
-def test_successive_interrupts_of_one_node_take_different_answers(saver, durability):
+def test_each_of_several_interrupts_in_a_graph_node_gets_its_own_resume_value(saver, durability):
     graph = chain(saver, lambda state: {"log": [interrupt(1), interrupt(2), interrupt(3)]})
     for message in ({"log": []}, *(Command(resume=word) for word in "abc")):
         result = graph.invoke(message, on(), durability=durability)
@@ -266,7 +266,7 @@ def test_task_writes_are_stored_after_their_checkpoint_so_a_failed_run_leaves_no
     assert b"orphan" not in all_stored_bytes(saver)
 
 
-def test_turn_lock_in_a_sync_generator_holds_when_resumed_in_another_context(saver):
+def test_thread_lock_taken_in_a_generator_is_still_held_after_resuming_in_another_context(saver):
     def body():
         with saver.turn("t"):
             yield "started"
@@ -276,7 +276,7 @@ def test_turn_lock_in_a_sync_generator_holds_when_resumed_in_another_context(sav
     assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
 
 
-def test_turn_lock_with_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
+def test_thread_lock_of_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
     exact, key = saver._connection.client.exact, saver._threads.named("t").keys.turn
 
     async def take_asynchronously():

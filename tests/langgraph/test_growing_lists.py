@@ -70,7 +70,7 @@ def test_growing_list_takes_little_memory_few_writes_and_two_requests_to_read(in
     in_virtual_time(scenario)
 
 
-def test_messages_are_shared_between_invocations(in_virtual_time):
+def test_earlier_chat_messages_are_not_stored_again_by_each_invocation(in_virtual_time):
     async def answer(state):
         return {"messages": [("ai", "yes")]}
 
@@ -133,7 +133,7 @@ def test_prune_frees_the_items_that_were_removed_from_a_list(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_shared_parts_live_as_long_as_their_thread(in_virtual_time):
+def test_list_data_shared_by_checkpoints_expires_only_with_the_thread(in_virtual_time):
     async def scenario(saver):
         for count in range(20, 28):
             await step(saver, log=LOG[:count])
@@ -145,7 +145,9 @@ def test_shared_parts_live_as_long_as_their_thread(in_virtual_time):
     in_virtual_time(scenario, ttl_s=2)
 
 
-def test_fork_is_refused_if_the_parts_of_its_overwritten_parent_were_removed(in_virtual_time):
+def test_fork_is_refused_if_the_list_data_of_its_parent_checkpoint_was_deleted_meanwhile(
+    in_virtual_time,
+):
     async def scenario(saver):
         *_, config = await grow(saver, [20, 21])
         await step(saver, metadata={"run_id": "last"}, log=[])
@@ -160,7 +162,7 @@ def test_fork_is_refused_if_the_parts_of_its_overwritten_parent_were_removed(in_
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
-def test_checkpoint_put_back_under_its_own_config_is_refused_if_it_was_pruned(
+def test_editing_a_checkpoint_in_place_is_refused_if_it_was_pruned_meanwhile(
     in_virtual_time, is_pruned
 ):
     async def scenario(saver):
@@ -175,7 +177,7 @@ def test_checkpoint_put_back_under_its_own_config_is_refused_if_it_was_pruned(
     in_virtual_time(scenario)
 
 
-def test_checkpoint_shares_no_parts_with_a_sibling_that_was_removed(in_virtual_time):
+def test_new_checkpoint_does_not_depend_on_the_list_data_of_a_deleted_checkpoint(in_virtual_time):
     async def scenario(saver):
         parent = await saver.aget_tuple(*await grow(saver, [20]))
         config, checkpoint, _, versions = child_of(parent, log=LOG[:21])
@@ -188,7 +190,7 @@ def test_checkpoint_shares_no_parts_with_a_sibling_that_was_removed(in_virtual_t
 
 
 @pytest.mark.parametrize("flush_bytes", [1, 10_000])
-def test_head_keeps_earlier_releases_out_while_only_pages_have_split_lists(
+def test_thread_keeps_the_newer_format_version_while_old_checkpoints_have_chunked_lists(
     in_virtual_time, monkeypatch, flush_bytes
 ):
     monkeypatch.setattr(paging, "FLUSH_BYTES", flush_bytes)
@@ -222,7 +224,9 @@ def test_encrypted_list_is_stored_whole(in_virtual_time):
     in_virtual_time(scenario, serde=EncryptedSerializer(cipher))
 
 
-def test_listing_limits_a_batch_by_the_whole_size_of_its_lists(in_virtual_time, monkeypatch):
+def test_checkpoint_listing_counts_the_full_size_of_list_values_toward_its_batch_limit(
+    in_virtual_time, monkeypatch
+):
     monkeypatch.setattr(history, "BATCH_BYTES", 60_000)
 
     async def scenario(saver):
@@ -232,7 +236,7 @@ def test_listing_limits_a_batch_by_the_whole_size_of_its_lists(in_virtual_time, 
     in_virtual_time(scenario)
 
 
-def test_many_growing_lists_fit_in_the_head(in_virtual_time):
+def test_checkpoint_record_stays_small_with_many_growing_lists(in_virtual_time):
     async def scenario(saver):
         for count in (9, 10, 15):
             values = {f"log{number}": LOG[:count] for number in range(50)}
@@ -244,7 +248,7 @@ def test_many_growing_lists_fit_in_the_head(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_list_that_grows_and_rests_in_turn_keeps_few_parts_and_repeats_no_long_tail():
+def test_list_that_grows_every_other_step_is_stored_in_few_chunks_with_little_duplication():
     rng = Random(0)
     channels = {"log": (value := rng.randbytes(9000))}
     for _ in range(100):

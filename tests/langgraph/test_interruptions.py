@@ -225,7 +225,7 @@ def test_operation_racing_with_another_writer_loses_no_data_and_leaves_no_garbag
     run(scenario())
 
 
-def test_value_chunks_written_by_a_paused_run_that_then_dies_are_removed_later(tmp_path):
+def test_later_write_removes_the_orphaned_data_of_a_run_that_stalled_and_crashed(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             saver = await prepared(client)

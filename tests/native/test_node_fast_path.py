@@ -535,7 +535,7 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
 
 
 @compiled
-def test_undone_fast_path_request_leaks_no_memory() -> None:
+def test_rolled_back_fast_path_request_leaks_no_memory() -> None:
     """The request is undone at its second key, which needs a new writer id."""
     node = Served(with_fast_path=True)
     keys, partitions = of_one_route(2)

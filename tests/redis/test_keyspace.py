@@ -126,7 +126,7 @@ def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(tmp_path,
     run(scenario())
 
 
-def test_keys_command_lists_a_key_that_has_expired_on_only_one_replica(tmp_path):
+def test_keys_command_still_lists_a_key_that_one_replica_wrongly_considers_expired(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()

@@ -155,7 +155,7 @@ def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
             assert content in kept, (path, at, "the damaged file must be quarantined in full")
 
 
-def test_truncated_closed_log_stays_flagged_incomplete_after_the_repair() -> None:
+def test_log_truncated_after_a_clean_shutdown_leaves_partitions_incomplete_despite_repair() -> None:
     cut = DISK.killed()
     cut.truncate(SEGMENTS[-1], cut.size(SEGMENTS[-1]) - 3)
     repair(cut)

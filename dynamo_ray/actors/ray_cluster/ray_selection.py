@@ -1,7 +1,4 @@
-"""Selection of the Ray cluster in which `start` and `attach` operate.
-
-Ray is imported only to connect.
-"""
+"""Selects the Ray cluster for `start` and `attach`. Ray is imported only to connect."""
 
 from __future__ import annotations
 
@@ -53,7 +50,10 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Record the `options` of a `ray.init` in the block. Raises if an open connection conflicts."""
+    """Wrap a call of `ray.init`, and remember its `options`.
+
+    Raises BadRequestError if this process is already connected to Ray with other options.
+    """
     if options is IMPLICIT or not options:
         yield
         return

@@ -56,7 +56,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the C extension's sender for `key` if a blocking call can use it now, or None."""
+        """Return the C sender for `key` if a blocking caller may use its socket now, else None."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -64,7 +64,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the sender for the key on which `lent_for` last failed, or None if unavailable."""
+        """Open the fast-path sender that a blocking call last lacked; None if it is unavailable."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

@@ -1,8 +1,7 @@
 """The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
 
-A client's request is split into groups of keys with the same owners, and each group gets its own
-Put or Get state machine. These keep running after the client has its answer, to finish replication
-or read repair.
+A request is split into groups of keys with the same owners, each with its own Put or Get state
+machine. These keep running after the client has its answer, to finish replication or read repair.
 """
 
 from __future__ import annotations
@@ -59,10 +58,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
-        """Return the limits within which the C fast path may serve `client` without Python.
+        """Return how much work the C fast path may admit for `client` without consulting Python.
 
-        Requests within these limits affect neither the concurrency limit nor the fair queue. So
-        their order does not matter, and only their totals are reported, to `on_inline_ended`.
+        That much work affects neither the concurrency limit nor the fair queue, so the C code
+        reports only its totals, to `on_inline_ended`.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):

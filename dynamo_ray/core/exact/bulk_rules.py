@@ -1,11 +1,11 @@
-"""The rules for each key of a bulk round (bulk.py): what to propose, and whether to accept it.
+"""The proposer's and acceptor's rules for batched Paxos writes that skip the prepare (bulk.py).
 
-A write skips the Paxos prepare if its ballot is safe in one of two ways:
+Skipping is safe with two kinds of ballot:
 
 - *Prepared*: a majority promised the ballot along with the key's previous write.
-- *Conditional*: a majority has at most two owners. The proposer promises the ballot itself, and
-  computes the new content from its own register, whose accepted ballot is the *base*. Another
-  owner promises and accepts in one step, if a prepare at both owners would have found that base.
+- *Conditional* (only if N <= 3): the proposer promises the ballot itself, and computes the new
+  content from its own register, whose accepted ballot is the *base*. Another replica promises and
+  accepts in one step, if a prepare at both replicas would have found that base.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -57,7 +57,7 @@ Proposal = tuple[
 
 
 class ProposerState(NamedTuple):
-    """The state of a proposer on which the proposals of one bulk round depend."""
+    """The state that a Paxos proposer needs to build the proposals for a batch of writes."""
 
     prepared: dict[KeyRef, Prepared]
     in_rounds: Container[KeyRef]
@@ -73,10 +73,10 @@ class BulkRules:
     def propose(
         self, acceptor: Acceptor, message: Operate, rows: Sequence[int], state: ProposerState
     ) -> list[Proposal]:
-        """Return proposals for those `rows` of a request that can skip the Paxos prepare.
+        """Build Paxos proposals for the writes at the indexes `rows` that can skip the prepare.
 
-        Their prepared ballots are used up, and `acceptor` promises their conditional ballots. The
-        rows must have distinct keys.
+        Each uses up a ballot promised in advance, or has the local `acceptor` promise a new one.
+        The writes must have distinct keys.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:
@@ -88,7 +88,7 @@ class BulkRules:
     def vote(
         self, acceptor: Acceptor, message: Accept, now_ms: int
     ) -> tuple[list[Row], Accepted | Refused]:
-        """Return the registers that an owner must store, and its reply for after their fsync."""
+        """Vote on a batched Paxos accept. Return (registers to log, reply to send after fsync)."""
         if not is_valid_request(message):
             return [], CORRUPT
         rows, refusals = list[Row](), list[tuple[int, bytes, bytes]]()
@@ -120,7 +120,10 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """Return whether a new key's content repeats no version or operation id of a removed key."""
+    """Return whether a new key's content is safe even if the key was once garbage-collected.
+
+    Its version must exceed those of collected keys, and it must refuse retries of their writes.
+    """
     new = decode_content(content)
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
 
@@ -162,7 +165,7 @@ def _propose(
 
 
 def observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: int) -> int | None:
-    """Return for how long this node has timed a value's TTL, or None if it could only estimate."""
+    """Return the ms since this node saw a value's TTL start, or None if it did not see that."""
     if not held.ttl_ms:
         return 0
     since, seen_ms = acceptor.ttl_started_at.get(place, (b"", 0))
@@ -176,7 +179,10 @@ def _depends_on_expiry(operation: ExactOperation) -> bool:
 
 
 def promise_unlogged(acceptor: Acceptor, place: KeyRef, register: Register, ballot: bytes) -> bool:
-    """Promise `ballot` and return True, if a restart would keep the promise without an fsync."""
+    """Try to promise a Paxos `ballot` without a log write, and return whether that succeeded.
+
+    The ballot must be in a range already reserved on disk, so that a restart keeps the promise.
+    """
     registers, partition = acceptor.registers, place[0]
     return (
         register.promised < ballot <= acceptor.meta(partition).reserved

@@ -1,12 +1,10 @@
-"""Removes expired values and tombstones of exact keys, with Paxos rounds for whole batches of keys.
+"""Garbage-collects expired values and tombstones of linearizable keys, in batched Paxos rounds.
 
-    expired value ──► prepare ──► accept a tombstone (a majority) ┄┄► Forget, if all owners have
-                         ▲        (no prepare under a conditional       accepted it and it is old
-                         │         or prepared ballot: bulk_rules.py)
-    old tombstone ──► read ┴ the owners differ
-                         └── all have accepted it under the same ballot ──► Forget
-
-A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
+- An expired value is replaced by a tombstone at a majority, without a prepare if bulk_rules.py
+  allows. If all owners accept the tombstone and it is old, a Forget message removes it at once.
+- An old tombstone is read from all owners, and removed if they accepted it under the same ballot.
+  Otherwise a full Paxos round first makes them agree.
+- A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
 
 If another owner has a later value, the round writes that back, so that this node's register is up
 to date and is not selected for removal again. The garbage collector, not this module, retries
@@ -66,7 +64,7 @@ class PaxosBatch:
 
 @dataclass(slots=True, eq=False)
 class ExpiryRound:
-    """A bulk round (bulk.py) that replaces expired values with tombstones, without a prepare."""
+    """A Paxos round that replaces a batch of expired values with tombstones, skipping prepare."""
 
     kind = Garbage.EXPIRED
     nodes: Sequence[bytes]
@@ -135,7 +133,7 @@ class Remover:
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
     ) -> list[Effect]:
-        """Start to remove one `kind` of garbage from the (partition, key) pairs in `places`."""
+        """Start to garbage-collect one `kind` of Paxos state at these (partition, key) pairs."""
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             partitions, keys = zip(*places, strict=True)
             message = Forget(keys, partitions, [NO_BALLOT] * len(places))
@@ -166,7 +164,7 @@ class Remover:
         return request.following in self._expiries
 
     def on_accepted(self, node: bytes, request: Accept, reply: PeerResult) -> list[Effect]:
-        """Count an owner's reply to tombstones that were sent without a prepare."""
+        """Handle a replica's reply to a Paxos accept that turns expired values into tombstones."""
         expiry, out = self._expiries[request.following], list[Effect]()
         expiry.waits_for.remove(node)
         if isinstance(reply, Accepted):
@@ -196,7 +194,10 @@ class Remover:
         return out
 
     def _vote_too(self, expiry: ExpiryRound, following: bytes) -> list[Effect]:
-        """Accept the tombstones that a first other owner has accepted, and prepare for the rest."""
+        """Accept proposed tombstones on this node, now that another replica has accepted them.
+
+        Keys that the other replica refused start again with a Paxos prepare.
+        """
         disputed = [
             (place, ids, NO_BALLOT, *self._acceptor.register(*place)[1:])
             for place, ids, _, _, _ in (expiry.items if expiry.refused else ())
@@ -235,7 +236,10 @@ class Remover:
     def _first_steps(
         self, kind: Garbage, partition: int, places: list[KeyRef], now_ms: int
     ) -> list[tuple[PaxosPhase | None, list[Item]]]:
-        """Group keys by the phase in which their removal begins, or None for an ExpiryRound."""
+        """Group keys by the Paxos phase that starts their garbage collection.
+
+        The phase is None for expired values that a conditional accept can delete (ExpiryRound).
+        """
         acceptor, proposer, tombstones = self._acceptor, self._proposer, list[Item]()
         if kind is Garbage.EXPIRED and proposer.is_enabled and proposer.quorum == 2:
             tombstones = self.rules.expire(acceptor, places, proposer.next_ballot(b""), now_ms)
@@ -289,7 +293,7 @@ class Remover:
         return pages
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
-        """Split a batch whose values do not fit into one reply, and run Paxos prepare per half."""
+        """Retry a batch of keys as two smaller Paxos prepares, because its reply was too long."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]

@@ -68,8 +68,7 @@ class ClusterConfig:
 def config_from(data: dict[str, Any]) -> ClusterConfig:
     """Build a ClusterConfig from the output of `ClusterConfig.to_dict`.
 
-    Raises ClusterConfigError if a field is missing or invalid, or if the format is from a newer
-    release.
+    Raises ClusterConfigError if a field is missing or invalid, or the format is too new.
     """
     name = data.get("name", "?") if isinstance(data, dict) else "?"
     try:

@@ -57,10 +57,7 @@ class Silence(NamedTuple):
 
 
 class FailureDetector:
-    """The failure detector: tracks which nodes are suspected to be down.
-
-    All times are monotonic, in seconds.
-    """
+    """Tracks which nodes are suspected to be down. All times are monotonic, in seconds."""
 
     def __init__(self, times: Times) -> None:
         self._times = times

@@ -39,11 +39,11 @@ class Range:
 
 @value
 class Ranged:
-    """A node's page of keys in ascending order, each with its metadata but without values.
+    """A node's reply to a prefix listing: a page of sorted keys, with metadata but no values.
 
     `last` is True if the node has no further matching keys. `doubted` lists the partitions in which
-    the node may have lost data. `cutoffs` holds (partition, ballot) pairs. If the page omits an
-    exact key of such a partition, the key counts as deleted at that Paxos ballot.
+    the node may have lost data. `cutoffs` holds (partition, Paxos ballot) pairs that stand in for
+    removed tombstones: an unlisted linearizable key counts as deleted at its partition's ballot.
     """
 
     KIND: ClassVar[int] = 73

@@ -1,8 +1,7 @@
 """Paginated listing of the exact (linearizable) keys that a node holds, in key order.
 
 For each key, a page has the accepted ballot, the version number and the size of the value. A page
-also says whether it is complete. It is incomplete if the node is a recovering acceptor, and so may
-be missing keys.
+is flagged incomplete if the node is a recovering acceptor, and so may be missing keys.
 """
 
 # Every acknowledged write has reached a majority of the owners, so complete pages from any majority

@@ -1,8 +1,8 @@
-"""Allocates a unique dot for each version that a node mints (creates for a write).
+"""Allocates a unique id (a dot) for each version that a node creates.
 
 A dot is a writer id, `node#incarnation.key_epoch`, plus a counter. A node that deletes its copy of
-a key also forgets the key's counter. So its next mint for that key takes a new key epoch, which
-makes a new writer id, and counts from 1. See the rule new-dots in docs/internals/invariants.md.
+a key also forgets the key's counter. To avoid reusing a dot, its next write of that key takes a new
+`key_epoch` number and counts from 1. See the rule new-dots in docs/internals/invariants.md.
 """
 
 # If a dot were minted twice, any clock that covers the first version would make the second one
@@ -51,10 +51,9 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Prevent reuse of version ids (dots) after a merge took `key` from `before` to `after`.
+        """Make the key's next write use a new writer id if a merge brought back an old one.
 
-        A merge can restore a writer id that this node used before it deleted the key. That id's
-        counter may be outdated, so the key's next write must use a new writer id.
+        This node forgot that id's counter when it deleted the key, so it could repeat a version id.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

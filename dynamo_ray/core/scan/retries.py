@@ -17,7 +17,7 @@ class StaleRingRetries:
         self._refused = 0
 
     def pause_s(self, epoch: bytes) -> float | None:
-        """Return the seconds until a read refused for its `epoch` is retried; None to give up."""
+        """Return the retry delay in seconds after nodes refused a ring version; None to give up."""
         if epoch != self._epoch:
             self._epoch, self._refused = epoch, 0
         self._refused += 1

@@ -1,9 +1,8 @@
-"""The identity of a `first_seen` call, and the rule for which call sees a key as new.
+"""Identifies `first_seen` calls, so that a retried Ray task sees its own keys as new again.
 
-    task (8 bytes) · u32 attempt · process (4 bytes) · call (8 bytes)
+    id = task (8 bytes) · u32 attempt · Ray worker process (4 bytes) · call (8 bytes)
 
-The attempt number and the process, which is Ray's worker, together identify one run of a task. A
-call outside a task has a task id of its own.
+Attempt and process together identify one run of a task. A call outside a task has its own task id.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ def caller(task: bytes, attempt: int, process: bytes, call: bytes) -> bytes:
 
 
 def named_caller(call_id: bytes) -> bytes:
-    """Return the caller id that all calls with this `call_id` share."""
+    """Derive a `first_seen` call's identity from the user's `call_id`, so that retries share it."""
     return caller(b"call:" + call_id, 0, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
 
 
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, `new` replaces `holder` as the call that added the key. The retried task thus sees the
-    key as new exactly once, even if it divides its keys among calls differently.
+    If so, `first_seen` reports a key that `holder` added as new again, and records `new` instead.
+    The retry thus sees each such key as new exactly once, even if it batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

@@ -1,4 +1,4 @@
-"""Steps (a Redis command's work on one key) and jobs (steps that run atomically on one key)."""
+"""Runs Redis commands on one key. A Step is one command, and a Job an atomic group of them."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class Step(NamedTuple):
 
 
 def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
-    """Run commands in order on one key's state, and return their replies, which may be errors.
+    """Run Redis commands in order on one key's state; return their replies, which may be errors.
 
-    Raises NeedsRead or OverBudget.
+    Raises NeedsRead if the key must be fetched first, and OverBudget at a CPU or memory limit.
     """
     replies: list[Any] = []
     for _, function, words, _ in steps:
@@ -75,7 +75,7 @@ class Job:
     _value_bytes: int = 0  # of a large value that the last run has made
 
     def run(self, cell: Cell) -> None:
-        """Run the commands on a key's state `cell` and set `self.replies`, or raise NeedsRead.
+        """Run the commands and set `self.replies`. Raises NeedsRead if the key must be fetched.
 
         A repeated call first refunds the CPU time and memory that the previous call was charged.
         """
@@ -103,7 +103,7 @@ class Job:
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def end(self) -> None:
-        """Release the memory budget that this job reserved for the key's new value."""
+        """Release the memory budget that these commands reserved for the key's new value."""
         if self._value_bytes:
             self._budget.add_bytes(-self._value_bytes)
 
@@ -112,9 +112,9 @@ class Job:
 
 
 class QuickJob(Job):
-    """One short command that takes little time and has a short reply, whatever its key holds.
+    """A single Redis command that is fast and has a short reply, whatever the key's value.
 
-    It is not charged to its budget, because measuring it would cost more than running it.
+    Its CPU time and memory are not counted, because measuring would cost more than running it.
     """
 
     __slots__ = ()

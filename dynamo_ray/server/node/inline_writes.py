@@ -1,6 +1,6 @@
-"""Lends a node's state machine for exact keys to the C code that serves bulk Paxos rounds.
+"""Connects a node's Paxos state machine to the C fast path for linearizable writes.
 
-See native/exact/serving.h for what that code does between `lend` and `take_back`.
+The C code drives the state machine between `lend` and `take_back` (native/exact/serving.h).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Handler = Callable[..., Sequence[Effect]]
 
 
 class BorrowedPeers(dict[bytes, Connection | None]):
-    """The connections on which C code has sent requests to other nodes, added on first use."""
+    """Maps node ids to the connections that the C fast path uses. Entries are added on lookup."""
 
     def __init__(self, member: Member, bind: Bind) -> None:
         self._member, self._bind = member, bind
@@ -42,7 +42,7 @@ class BorrowedPeers(dict[bytes, Connection | None]):
         return connection
 
     def take_back(self) -> None:
-        """Start the time-outs of the requests that are still unanswered."""
+        """Start the timeouts of the requests that the C fast path sent and that await a reply."""
         for connection, last in self._last_calls.items():
             connection.limit_calls(last, self._member.settings.times.peer_s)
         self._last_calls.clear()
@@ -50,7 +50,7 @@ class BorrowedPeers(dict[bytes, Connection | None]):
 
 
 class BorrowedOwner(NamedTuple):
-    """The objects with which C code serves bulk rounds, in the order of its struct."""
+    """The Python objects that C code needs to serve linearizable writes, in its struct's order."""
 
     lender: InlineWrites
     me: bytes
@@ -76,7 +76,10 @@ class BorrowedOwner(NamedTuple):
 
 
 class InlineWrites:
-    """The Python side of bulk rounds in C. `on_peer` takes a node, a request and its result."""
+    """The Python side of a node's C fast path for linearizable writes.
+
+    `on_peer(node, request, result)` is called when a request to another node completes.
+    """
 
     def __init__(
         self,
@@ -95,7 +98,7 @@ class InlineWrites:
         self._on_answer = partial(_on_answer, on_peer)
 
     def lend(self) -> BorrowedOwner | None:
-        """Hand the state machine to the C code. Return None if only Python may drive it now."""
+        """Hand the Paxos state machine to the C fast path; return None if Python is needed now."""
         owner = self._keys.owner
         if owner is None or not self._keys.may_log_directly or self._log.node.has_exact_effects:
             return None
@@ -108,13 +111,16 @@ class InlineWrites:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
-        """Take over from the C code. `end` is the log's new end, as `take_back_log` takes it."""
+        """Resume in Python after the C fast path has run, and perform the effects it `deferred`.
+
+        `end` is the log's position after the C code's appends.
+        """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
         self._log.perform(self._log.node.on_exact_effects(deferred))
 
 
 def _on_answer(on_peer: Callable[..., None], sent: tuple[bytes, Accept], *answer: Any) -> None:
-    """Handle the Failure, or the (kind, fields) of the reply, of a request that C code sent."""
+    """Pass the decoded reply, or the Failure, of a request sent by C code to `on_peer`."""
     on_end = partial(on_peer, *sent)
     (on_end if len(answer) == 1 else decoding(on_end))(*answer)

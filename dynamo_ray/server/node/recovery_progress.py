@@ -1,7 +1,6 @@
 """Tracks and logs a node's progress while it recovers its data from disk.
 
-The recovery thread updates the counters while other threads read them without a lock, so a reader
-may see slightly inconsistent values.
+Other threads read the recovery thread's counters without a lock, so may see inconsistent values.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ def test_timeout_of_a_large_batch_reports_its_unstarted_keys_as_overloaded() -> 
     assert ask(at, "long", KEYS[0], now=11.0), "the capacity was released"
 
 
-def test_timeout_of_a_retried_batch_gives_even_its_unstarted_keys_an_unknown_outcome() -> None:
+def test_retried_batch_that_times_out_reports_an_unknown_outcome_even_for_queued_keys() -> None:
     at = coordinator()
     first, _ = at.on_request("long", put_of(*KEYS, again=True), 1.0, 0.0, WALL, "long")
     done(at, first)

@@ -199,7 +199,7 @@ def test_register_keeps_a_bounded_number_of_operation_ids_for_deduplication(
     assert apply(content, ExactOperation(Kind.ADD, b"1", id=id_of(7, 1)))[1] == Result(None)
 
 
-def test_one_client_with_a_fast_clock_does_not_make_other_clients_ids_look_too_old() -> None:
+def test_client_with_a_fast_clock_does_not_get_other_clients_writes_refused_as_too_old() -> None:
     content, hour_ms = Content(), 3_600_000
     for number in range(300):
         ms, client = (hour_ms + number, b"ahead") if number % 7 == 0 else (number, b"%05d" % number)

@@ -79,7 +79,7 @@ def test_merge_of_views_keeps_the_newer_ownership_record_of_a_replica() -> None:
     assert new.generation(7) == 2 and new.generation(8) == 0
 
 
-def test_transfer_request_with_the_later_stamp_wins() -> None:
+def test_merge_of_views_keeps_the_newer_of_two_requests_to_move_a_replica() -> None:
     old, new = (
         View(transfer_requests={7: TransferRequest(0, b"1", B)}),
         View(transfer_requests={7: TransferRequest(0, b"2", A)}),

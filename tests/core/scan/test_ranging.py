@@ -181,7 +181,7 @@ def test_greatest_ballot_decides_whether_a_linearizable_key_exists() -> None:
 
 
 @pytest.mark.parametrize("is_owner", [False, True])
-def test_linearizable_key_is_not_listed_if_only_nodes_that_cannot_vote_have_it(
+def test_deleted_linearizable_key_is_not_listed_if_a_non_owner_or_recovering_node_has_it(
     is_owner: bool,
 ) -> None:
     """The voting owners have deleted the key and have already dropped its tombstone."""
