@@ -1,4 +1,4 @@
-"""The classes of commands and groups, which lay out `--help` and suggest commands.
+"""Typer subclasses that format `--help` and suggest corrections for mistyped commands.
 
 Typer has sections only on a terminal. In a pipe it prints flat lists and cuts off the summaries.
 """

@@ -121,7 +121,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Map a data key to the id of its multi-key object, such as a LangGraph thread, or to None."""
+    """Return the id of the multi-key object (e.g. LangGraph thread) with data in `key`, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)

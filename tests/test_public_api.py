@@ -88,7 +88,7 @@ QUESTION = (
 @pytest.mark.parametrize(
     "use", ["pass", "dynamo_ray.connect", "dynamo_ray.codec('json')", "dynamo_ray.UnavailableError"]
 )
-def test_client_names_load_neither_ray_nor_arrow(use: str) -> None:
+def test_importing_the_client_api_imports_neither_ray_nor_arrow(use: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", QUESTION.format(use)],
         capture_output=True,

@@ -30,7 +30,7 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether `key` is a dataset's schema, and `prefix` selects rows but omits that key."""
+    """Return whether restoring only `prefix` would omit `key`, the schema of rows it restores."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)

@@ -122,10 +122,9 @@ class BaseClient:
         timeout_s: float | TimeBudget | None = None,
         ttl_s: float | None = None,
     ) -> Written:
-        """Do the second half of an `update`: replace the values read (`found`) with `changed`.
+        """Replace the values that an `update` read (`found`) with `changed`; None deletes the key.
 
-        If `changed` is None, the key is deleted. A write that times out is retried with the same
-        put id.
+        A write that times out is retried with the same put id.
         """
         budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)

@@ -82,8 +82,7 @@ class Cluster(NodeChanges, ClusterAddOns):
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
         """Yield all keys in pages, each key once, including deleted keys.
 
-        With `exact`, yield the linearizable keys instead. Raises UnavailableError if too few nodes
-        answer.
+        `exact` selects the linearizable keys. Raises UnavailableError if too few nodes answer.
         """
         return scan(self.addresses, self.token, exact=exact)
 

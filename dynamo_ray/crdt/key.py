@@ -1,15 +1,14 @@
-"""The requests that read and edit the key of a shared value.
+"""Reads and edits a CRDT set, dict or flag with ordinary gets and puts of its key.
 
-    addition     put a reservation ─► put the new entries in its place
-    removal      get ─► put the names that are removed, or the compacted value if that is small
-    assignment   put a reservation ─► get ─► put both changes, or the compacted value
+    addition     reserve ids for the new entries with an empty put ─► replace it with the entries
+    removal      get ─► put the removals, or the whole value if that is small
+    assignment   reserve ids ─► get ─► put the addition and the removal, or the whole value
 
-A change that compacts a large value also puts a compaction notice and gets again
-(crdt/logic/policy.py). A change of a value with a lifetime always compacts it, or waits until
-another client has.
+Small puts pile up as siblings until a client merges them into one value (*compaction*). For a large
+value, the client first announces this with a put and reads again (crdt/logic/policy.py). An edit of
+a value with a TTL always compacts it, or waits until another client has.
 
-A reservation is a put without content that obtains ids for new entries. Every other put carries a
-CRDT state that does not depend on the put's dot, so a retry stored under a second dot is harmless.
+No put's content depends on its own version id (dot), so a retry that is stored twice is harmless.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class Changes(Protocol):
 
 
 class RawClient(Protocol):
-    """The part of AsyncClient, without a codec, that shared values use."""
+    """The AsyncClient methods that CRDTs need. Values are raw bytes."""
 
     _shared: SharedSession
     _opened: OpenedKeys
@@ -92,7 +91,7 @@ class RawClient(Protocol):
 
 
 class CrdtKey(NamedTuple):
-    """The key of a shared value of one kind, as used through one client."""
+    """A client's handle for reading and editing the CRDT stored under one key."""
 
     client: RawClient
     key: bytes
@@ -220,7 +219,7 @@ class _Change:
     def _own_part(self) -> Value:
         """Return a CRDT delta with this change's additions, but not its removals.
 
-        The delta also marks as seen the unused entry ids of this change's compaction announcements.
+        Its causal context also covers the ids that this change spent on announcing compactions.
         """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
@@ -228,7 +227,7 @@ class _Change:
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
     async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Announce a compaction if needed. Return (latest read, whether to compact the key)."""
+        """Decide if this client may merge the key's siblings. Return (latest read, decision)."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
         return await self._announce_compaction(found)
@@ -327,9 +326,9 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client's compaction to include `change` and renew the key's TTL.
+        """Wait for another client to rewrite the value with a fresh TTL and `change` included.
 
-        Returns None on success. Otherwise returns the key's latest read, for the caller to compact.
+        Returns None on success, or else the key's latest read, so that the caller can rewrite it.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -370,7 +369,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Write `compacted` plus `change` with a fresh TTL, then notify any waiting clients."""
+        """Rewrite the whole value with `change` and a fresh TTL, then notify waiting clients."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -484,7 +483,7 @@ def _explaining_size() -> Iterator[None]:
 
 
 class TooLargeError(ValueTooLargeError):
-    """A shared value, or one change of it, is longer than the cluster allows."""
+    """A CRDT, or one change of it, exceeds the cluster's size limit for values."""
 
     def __init__(self, limit: int, size: int, advice: str = SHRINK) -> None:
         super().__init__(limit, size)

@@ -1,7 +1,7 @@
-"""Pure functions that decide which run may write to a thread.
+"""Optimistic concurrency control for LangGraph threads: decides which graph run may write.
 
-A run *acquires* the thread with its first commit, which succeeds only if the thread is as the run
-read it. That begins a new epoch, and the run may then commit until the next epoch begins.
+A run *acquires* a thread with its first commit, which fails if the thread changed since it was
+read. That increments the thread's *epoch*, and the run may commit until the epoch changes again.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Refusal(Enum):
 
 
 class Position(NamedTuple):
-    """The fields of a thread's head record that are compared to detect another run's writes."""
+    """The version of a LangGraph thread, which is compared to detect another run's writes."""
 
     # Pruning changes none of these.
     value_area: str
@@ -89,7 +89,7 @@ def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) 
 
 
 def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
-    """Return whether the thread's head record has a later checkpoint in the same namespace."""
+    """Return whether the thread metadata `head` lists a newer checkpoint in the same namespace."""
     return any(
         isinstance(one, CheckpointEntry)
         and (one.namespace, one.is_unordered) == (checkpoint.namespace, False)
@@ -99,14 +99,17 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
 
 
 def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
-    """Return `head` with `run_id` as the thread's sole writer, and any prune or copy cancelled."""
+    """Return the thread metadata `head`, updated to make `run_id` the thread's only writer.
+
+    This also cancels any pruning or copying that is in progress.
+    """
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
     )
 
 
 def end_epoch(head: Head) -> Head:
-    """Return `head` with a new fencing epoch, so no run that has read the thread can commit."""
+    """Return the thread metadata `head` with a new epoch, which fences off all current runs."""
     ended = head.ended
     if head.writer and head.has_large_values:
         ended = (*ended, (head.epoch, head.value_count))
@@ -132,29 +135,29 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 
 
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the run that resumed an interrupt with `answer` may still be using it.
+    """Return whether the graph run that was resumed with the value `answer` may still be running.
 
-    That use ends when a task interrupts again or fails. The checkpoint's pending `writes` may be
-    stored in any order, so this compares the sequence numbers (epochs) of their runs.
+    It counts as running until a task interrupts again or fails. The checkpoint's pending `writes`
+    may be stored in any order, so this compares the sequence numbers (epochs) of their runs.
     """
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     return 0 < last_stop(writes) < answer.epoch
 
 
 def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
-    """Return whether a graph has stored checkpoints or task writes since it was first resumed.
+    """Return whether an interrupted graph has saved any progress since it was resumed.
 
-    `entries` are the latest checkpoint's writes. `asked` is the epoch of the interrupted run.
+    `entries` are the latest checkpoint's writes. `asked` is the interrupted run's sequence number.
     """
     inputs = [one.number for one in entries if one.task_id == NULL_TASK and one.epoch > asked]
     return bool(inputs) and head.entry_count - min(inputs) >= len(inputs)
 
 
 def last_stop(writes: Iterable[Write]) -> int:
-    """Return the number (epoch) of the last run in which a task interrupted or failed, or 0."""
+    """Return the sequence number of the last graph run that was interrupted or failed, or 0."""
     return max((one.epoch for one in writes if one.channel in (INTERRUPT, ERROR)), default=0)
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the resume value `answer` predates an interrupt raised by a later run."""
+    """Return whether the resume value `answer` is stale because a later run was interrupted."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

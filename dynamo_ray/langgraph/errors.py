@@ -14,7 +14,7 @@ class ThreadConflictError(DynamoError):
 
 
 class ThreadMovedOnError(ThreadConflictError):
-    """A run was refused because the thread has changed since the run read it."""
+    """A graph run's write was refused because its LangGraph thread changed after it was read."""
 
 
 class ThreadBusyError(ThreadConflictError):

@@ -1,7 +1,7 @@
-"""Heartbeats that tell other processes that a run which resumed an interrupt is still alive.
+"""Heartbeats that show other processes that a resumed LangGraph run is still alive.
 
-A resume with a different value must wait for that run, unless the run was cancelled or has died. A
-run wrongly taken for dead is refused at its next write, so safety does not depend on timing.
+While it is alive, an attempt to resume the same interrupt with another value must wait. A run
+wrongly taken for dead is refused at its next write, so safety does not depend on timing.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class Stored(NamedTuple):
 
 
 class Items:
-    """Reads and writes items by their keys."""
+    """Reads and writes the items of a LangGraph store in the cluster's linearizable keys."""
 
     def __init__(self, connection: ExactConnection) -> None:
         self._connection = connection

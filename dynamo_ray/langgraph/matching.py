@@ -48,7 +48,7 @@ def matches_namespace(namespace: tuple[str, ...], condition: MatchCondition) -> 
 
 
 def fixed_prefix(conditions: Iterable[MatchCondition]) -> tuple[str, ...]:
-    """Return the labels with which every namespace that meets the conditions begins."""
+    """Return the namespace prefix that all matches of `conditions` must have."""
     prefixes = [
         tuple(takewhile(lambda label: label != WILDCARD, condition.path))
         for condition in conditions

@@ -96,7 +96,7 @@ class GraphRun:
         self._known: dict[Name, str | None] = {}
 
     def begin(self, graph: Chain) -> GraphRun:
-        """Register this run as started, on behalf of the graph execution `graph`. Return self."""
+        """Record in this process that the run has started, and return self."""
         self._graph = graph
         self._driver = ref(_current_driver())
         self.activity.begin_run(self._id, graph)
@@ -105,7 +105,7 @@ class GraphRun:
         return self
 
     def follow(self, previous: GraphRun) -> None:
-        """Count the checkpoint that the run `previous` read last as read by this run too."""
+        """Inherit the last checkpoint read by the `previous` run, as if this run had read it."""
         # `update_state` may read twice before it writes.
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
@@ -173,7 +173,7 @@ class GraphRun:
         self._reusable[entry.namespace] = entry.id, dict(versions), Channels(small, entry.channels)
 
     def reusable(self, namespace: str, parent: str | None, versions: Mapping[str, Any]) -> Channels:
-        """Return the `parent` checkpoint's serialized channels whose versions equal `versions`.
+        """Return the serialized values of the channels unchanged since the `parent` checkpoint.
 
         Only the parent qualifies, because two branches may give one version different values.
         """
@@ -182,7 +182,7 @@ class GraphRun:
         return channels.only(same if checkpoint_id == parent else ())
 
     def share_lists(self, draft: CheckpointEntry, lists: list[str]) -> CheckpointEntry:
-        """Return `draft` with the channels `lists` split into parts, shared with its parent.
+        """Return the checkpoint `draft`, with its lists reusing chunks that its parent stored.
 
         Call this once per checkpoint, not per attempt to commit it: a write of an earlier attempt
         may arrive late, so all attempts must write the same bytes to a key.
@@ -211,7 +211,8 @@ class GraphRun:
     def refuse(self, reason: Refusal) -> None:
         """Make this run's later writes fail with ThreadMovedOnError.
 
-        If the conflict is with another process's resume value, they fail only if its run is alive.
+        If the reason is that a run in another process resumed the same interrupt first, the writes
+        fail only if that run is still alive.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -361,7 +362,10 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, with the first marked as in order if it is the newest checkpoint."""
+        """Return `drafts`, clearing the first checkpoint's `is_unordered` flag if it sorts last.
+
+        Imported and overwritten checkpoints have that flag, as they may belong earlier in history.
+        """
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts
@@ -397,9 +401,9 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether `drafts` may be committed although the LangGraph thread has changed.
+        """Return whether the pending writes `drafts` are safe despite other writers' changes.
 
-        Each must be a task's writes, a fork of a checkpoint that was already old when read, or an
+        Three kinds are safe: a task's writes, a deliberate fork from an older checkpoint, and an
         overwrite of a checkpoint that no other caller has overwritten meanwhile.
         """
         for entry in drafts:

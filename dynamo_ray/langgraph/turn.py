@@ -35,7 +35,7 @@ _held: WeakValueDictionary[tuple[int, int, bytes], Turn] = WeakValueDictionary()
 
 
 class Turn:
-    """A lease on one thread, for a single `with` or `async with`. See `DynamoRaySaver.turn`."""
+    """A single-use context manager that leases a LangGraph thread. See `DynamoRaySaver.turn`."""
 
     def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
         self.token = TURN_TAG + random_name()
@@ -57,7 +57,7 @@ class Turn:
             raise self.lost()
 
     def lost(self) -> TurnLostError:
-        """Return the error that says that this turn is over."""
+        """Return the error to raise once this lock is no longer held."""
         return TurnLostError(
             self._thread.id,
             "is no longer held by this turn, so its run is refused;"
@@ -133,7 +133,7 @@ class Turn:
         raise ThreadBusyError(self._thread.id, BUSY)
 
     async def _fence(self) -> None:
-        """Write this lock's fencing token to the thread, so that earlier runs cannot commit."""
+        """Store this lock's fencing token in the LangGraph thread, to shut out earlier runs."""
         state, attempts = await self._thread.read(), Attempts(self._thread)
         while state.head.turn != self.token:
             await attempts.next()

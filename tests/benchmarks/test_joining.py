@@ -18,7 +18,7 @@ def a_window(p50_ms: float, p99_ms: float, failed: int = 0, elapsed_s: float = 1
     return Window(Round(tuple(latencies), elapsed_s), failed)
 
 
-def test_latency_during_a_join_is_compared_with_the_same_rounds_baseline() -> None:
+def test_latency_during_a_node_join_is_compared_with_a_baseline_from_the_same_trial() -> None:
     """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     starting = a_window(1.1, 18, elapsed_s=2.0)
     rounds = [

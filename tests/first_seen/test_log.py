@@ -93,7 +93,7 @@ def test_key_is_reported_as_new_only_after_its_log_segment_is_stored():
     assert ask(machine, {}, b"b", [1]) == [1]
 
 
-def test_segment_that_was_appended_during_a_read_is_not_skipped():
+def test_data_appended_while_the_log_is_being_read_is_not_skipped():
     stored = {n: segments.encode([entry(b"old", [n])]) for n in range(3)}
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)

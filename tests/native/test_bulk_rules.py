@@ -78,11 +78,11 @@ def test_c_and_python_agree_on_a_long_history_of_one_key() -> None:
     assert written > 250
 
 
-def test_c_code_may_omit_the_limit_on_recent_ids_because_bulk_rounds_stay_below_it() -> None:
+def test_batched_paxos_cannot_exceed_the_limit_on_operation_ids_remembered_per_key() -> None:
     assert MAX_BULK_IDS <= content.MAX_RECENT_IDS
 
 
-def test_register_truncated_at_any_length_is_handled_as_in_python_or_left_to_it() -> None:
+def test_c_code_matches_python_or_falls_back_to_python_on_truncated_paxos_state() -> None:
     for case in filter(successes, (Generator(seed).case(1) for seed in range(60))):
         for size in range(250):
             maps = [{key: data[:size] for key, data in one.items()} for one in case.maps]
@@ -100,7 +100,7 @@ def leaked_by(action: Any) -> int:
 
 
 @pytest.mark.extended
-def test_c_rules_leak_no_references() -> None:
+def test_c_paxos_code_leaks_no_references() -> None:
     def run_new_cases() -> None:
         for seed in range(1500):
             case_of.__wrapped__(seed).run(CompiledBulkRules(module()))
@@ -132,7 +132,7 @@ def test_failed_allocation_raises_memory_error_and_leaks_nothing() -> None:
 
 
 @pytest.mark.extended
-def test_simulations_with_faults_run_identically_with_the_c_rules(
+def test_simulations_with_faults_run_identically_with_paxos_in_c_and_in_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run(seed: int) -> tuple[Any, ...]:
@@ -152,7 +152,9 @@ def test_simulations_with_faults_run_identically_with_the_c_rules(
 
 
 @pytest.mark.extended
-def test_comparison_with_python_catches_each_mutant_of_the_c_rules(tmp_path: Path) -> None:
+def test_comparison_with_python_catches_each_bug_injected_into_the_c_paxos_code(
+    tmp_path: Path,
+) -> None:
     library = build_rules(tmp_path, MUTANTS)
 
     def is_caught(index: int) -> bool:

@@ -278,7 +278,7 @@ def test_key_written_at_several_nodes_in_turn_stays_on_the_fast_path() -> None:
     assert [node.taken for node in nodes] == [6] * 3
 
 
-def test_c_and_python_prune_duplicate_put_markers_from_a_clock_alike() -> None:
+def test_c_and_python_prune_the_same_vector_clock_entries_for_retried_puts() -> None:
     marks = {MARK + bytes([number]) * 16 + bytes(6): 5 for number in range(MAX_IDLE_MARKS + 1)}
     plain, fast = Served(), Served(with_fast_path=True)
     for node in (plain, fast):

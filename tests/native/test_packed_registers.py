@@ -89,7 +89,9 @@ def test_overwritten_register_keeps_its_size_so_that_its_memory_is_reused() -> N
 
 
 @pytest.mark.parametrize("name", REGISTERS)
-def test_table_returns_intact_damaged_and_truncated_registers_unchanged(name: str) -> None:
+def test_paxos_state_round_trips_through_the_c_table_even_if_corrupt_or_truncated(
+    name: str,
+) -> None:
     state, _ = REGISTERS[name]
     for at in range(len(state)):
         check_round_trip(state[:at])

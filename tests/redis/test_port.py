@@ -135,7 +135,7 @@ def test_coordinator_waiting_for_a_busy_port_stops_trying_once_redis_is_switched
     run(scenario())
 
 
-def test_commands_on_keys_are_refused_until_every_node_is_upgraded(tmp_path, monkeypatch):
+def test_redis_reads_and_writes_are_refused_until_every_node_is_upgraded(tmp_path, monkeypatch):
     def with_earlier_level(publish):
         def published(server, record):
             if record.name == "n2":

@@ -53,7 +53,7 @@ def test_disk_faults_reach_the_c_code_that_logs_votes(results, kind, expected):
     assert results[expected] and results[SYNCED] > 20
 
 
-def test_fsyncs_that_c_code_handles_are_crash_points(results, monkeypatch):
+def test_simulator_can_inject_crashes_at_fsyncs_that_c_code_handles(results, monkeypatch):
     events = Counter()
     monkeypatch.setattr(Hosts, "fire_event", lambda self, host, event: events.update([event]))
     assert run_seed(1, PLAN, ()).ok

@@ -268,8 +268,7 @@ class Session:
     def config(self) -> ClusterConfig:
         """The cluster config, as received from a member.
 
-        Raises ClusterConfigError if it has not been received, or if this release cannot read its
-        format.
+        Raises ClusterConfigError if it has not arrived, or has a format unknown to this release.
         """
         # Reads and writes do not need the config, so they work even if this raises.
         if isinstance(self._config, ValueError):

@@ -17,7 +17,7 @@ WRITES = frozenset({ClientPut.KIND, Operate.KIND})
 class FastPathRequest:
     """A client's request that C code has started. `message` is None until Python decodes it.
 
-    `kind` is the kind of the message, except that it is `Operate.KIND` for writes of exact keys.
+    `kind` is the message's type code; all linearizable writes use `Operate.KIND`.
     """
 
     to: Callable[[ClientReply], object]
@@ -35,16 +35,17 @@ class FastPathRequest:
 
 
 class Allowance(NamedTuple):
-    """The limits within which a coordinator's fast path in C may serve requests without Python.
+    """The admission control limits of a coordinator's C fast path.
 
     `weight` and `requests` limit the bytes and the number of all clients' unanswered requests.
+    Linearizable writes have their own byte limit, `exact_weight`.
 
-    *Small* requests do not count against `weight`. A request is small if it has at most
-    `small_weight` bytes per key, and its client's small requests total at most `small_keys` keys. A
-    small request with several keys starts only while all clients' small requests total fewer than
-    `all_small_keys` keys. Small requests that cannot start wait in a queue of `backlog_keys` keys.
+    Other requests are exempt from `weight` if they are small, as defined and limited by:
 
-    Writes of exact keys are never small, and count against `exact_weight` instead of `weight`.
+        small_weight    the most bytes per key in a small request
+        small_keys      the most keys in one client's small requests
+        all_small_keys  the total keys in small requests at which multi-key ones must wait
+        backlog_keys    the most keys in the queue of waiting small requests
     """
 
     weight: int

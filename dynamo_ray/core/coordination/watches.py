@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll, Watch
 
 
 class PollNode(NamedTuple):
-    """Effect: send a poll to a node, and pass the outcome to `CoordinatorWatches.on_polled`."""
+    """Effect: poll a node for changes of watched keys, and pass the outcome to `on_polled`."""
 
     node: bytes
     poll: Poll

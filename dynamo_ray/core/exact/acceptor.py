@@ -1,4 +1,4 @@
-"""An owner's votes on exact keys (the acceptor of CASPaxos).
+"""The CASPaxos acceptor for linearizable keys.
 
 The acceptor refuses to vote if it may have lost earlier votes on the partition, or if it disagrees
 with the proposer about the partition's acceptor ids.
@@ -158,10 +158,9 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def effective_meta(self, partition: int) -> PartitionMeta:
-        """Return the partition's Paxos metadata as it will be once pending changes are logged.
+        """Return the partition's Paxos metadata, including a right to vote that is not yet logged.
 
-        The pending change is the right to vote. A new node, or the target of a transfer, gains
-        that right by holding its replica's full Paxos state, but logs the right only later.
+        A new node or a transfer's target gains that right by having the replica's full Paxos state.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -197,17 +196,14 @@ class Acceptor:
         )
 
     def promise_for_all(self, partition: int, ballot: bytes) -> list[Row]:
-        """Refuse lower ballots for all keys of a partition. Return the rows to log."""
+        """Make a Paxos promise of `ballot` for all keys of a partition. Return changes to log."""
         meta = self.meta(partition)
         self.least_promised[partition] = max(ballot, self.least_promised[partition])
         # Logged even if nothing changes, so that an owner whose disk fails drops out at once.
         return [self.store(partition, meta._replace(reserved=max(ballot, meta.reserved)))]
 
     def stop_voting(self, partitions: Iterable[int]) -> list[PersistVotes]:
-        """Stop voting in these partitions, because this node may have lost some of its votes there.
-
-        Returns the log records that store this fact.
-        """
+        """Stop voting in partitions whose Paxos state may be incomplete. Return records to log."""
         rows: list[Row] = []
         for partition in partitions:
             meta = self.meta(partition)
@@ -332,11 +328,11 @@ class Acceptor:
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """True if this node only estimated when the key's TTL began, so cannot expire it alone."""
+        """Return whether the TTL's start is only an estimate, which cannot justify expiry alone."""
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """If the start time of a key's TTL is an estimate, raise it to at least `seen_ms`."""
+        """Advance the estimated start of a key's TTL to `seen_ms`. A known start is not changed."""
         first = self.ttl_started_at.get(place)
         if type(first) is Estimate:
             self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
@@ -348,7 +344,7 @@ class Acceptor:
                 self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
 
     def forget(self, removable: Iterable[Removable]) -> list[PersistVotes]:
-        """Delete the registers that `GarbageRules.removable` found. Return the records to log.
+        """Garbage-collect the Paxos state of the `removable` keys. Return the records to log.
 
         The partition's metadata keeps the keys' highest promise, operation id and version number.
         """

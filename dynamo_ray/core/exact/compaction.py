@@ -1,13 +1,12 @@
-"""Removes a partition's tombstones of exact keys with only a majority of its owners.
+"""Garbage-collects tombstones of linearizable keys while a minority of their owners is down.
 
-An owner that is down may hold values that have been deleted since. Normally the tombstones are kept
-until that owner is back. A compaction replaces all the tombstones with one ballot, the *cutoff*: an
-owner that has no register for a key then answers as if it had accepted a tombstone under that
-ballot.
+An owner that is down may hold values deleted since, so tombstones normally stay until it is back. A
+compaction replaces all of a partition's tombstones with one Paxos ballot, the *cutoff*: an owner
+that does not store a key then answers as if it had accepted a tombstone under that ballot.
 
     1. Each reachable owner promises the cutoff for all keys, and lists its accepted ballots.
     2. Every key on which the lists differ is written to all of these owners again (removal.py).
-    3. They store the cutoff. Each now has a register for every value agreed under a lower ballot.
+    3. They store the cutoff. Each now has every value that was agreed under a lower ballot.
     4. Once all of them have confirmed that, they delete the old tombstones that all had listed.
 
 When all owners are back, one more compaction overwrites the outdated values, and clears the cutoff.

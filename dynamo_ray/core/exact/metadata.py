@@ -1,12 +1,12 @@
-"""An owner's per-partition metadata for exact keys, stored beside the registers.
+"""The Paxos metadata that a node stores for each of its partitions of linearizable keys.
 
     acceptor_ids  the ids of the partition's acceptors, as far as this node knows them
-    voting_as     the slot, generation and acceptor id for which this node has all votes, or b""
+    voting_as     the replica, ownership version and acceptor id whose full state it has, or b""
     watermark     the greatest promised ballot, operation id and version of all removed keys
     reserved      an upper limit for the ballots that the node promised without logging them
-    cutoff        the ballot under which keys without a register count as deleted (compaction.py)
+    cutoff        the ballot at which all keys not stored here count as deleted (compaction.py)
 
-The node may vote only while `voting_as` matches the current state of the slot that it owns.
+The node may vote in Paxos only while `voting_as` matches the replica that the ring assigns to it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ COMMITTED = 2  # a transfer's target has the votes, but may not use them until i
 
 
 class Watermark(NamedTuple):
-    """The highest promised ballot, operation id and version number among removed exact keys.
+    """The highest promised ballot, operation id and version of garbage-collected linearizable keys.
 
-    A key without a register starts from these values.
+    New keys start from these values, so that they never go backwards for a recreated key.
     """
 
     promised: bytes = NO_BALLOT
@@ -77,10 +77,10 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return metadata that lets this node vote under its replica's new ownership counter.
+        """Return metadata that lets this node vote in Paxos after it keeps or receives a replica.
 
-        `generation` is that counter. `slot` identifies the replica, which is the `index`-th of its
-        partition. The metadata is returned unchanged if the node lacks the replica's Paxos state.
+        `slot` is the replica's id, `generation` its new ownership version, and `index` its position
+        in the partition. Nothing changes if the node lacks the replica's Paxos state.
         """
         # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
@@ -91,9 +91,9 @@ class PartitionMeta(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return metadata that forbids this node to vote if another node now owns its replica.
+        """Return metadata that stops this node voting in Paxos if its replica has moved away.
 
-        `me` is this node's id. `slots` maps each replica to its owner and ownership counter.
+        `me` is this node's id. `slots` maps each replica to its owner and ownership version.
         """
         if self.voting_as:
             _, slot, generation = SLOT.unpack_from(self.voting_as)

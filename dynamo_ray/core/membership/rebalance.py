@@ -81,9 +81,9 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Swap a planned move for another if that balances how often each node is the first owner.
+    """Revise a planned move if that evens out how many preference lists each node comes first in.
 
-    The move of replica `copy` of `partition` is undone, and its source gives up another replica.
+    The source node then keeps replica `copy` of `partition`, and gives up another replica instead.
     """
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
@@ -123,7 +123,7 @@ def _keep_positions(before: Row, after: Row) -> Row:
 class _Relief:
     """Moves replicas directly from nodes that own too many to nodes that own too few.
 
-    A node's load must be `surplus` above its fair share to give replicas, `deficit` below to take.
+    Sources are at least `surplus` above their fair share, and targets at least `deficit` below.
     """
 
     def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
@@ -164,7 +164,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield replicas to move to node `taker`, from partitions of its commonest co-owners."""
+        """Yield replicas that node `taker` could take and would share with its usual co-owners."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -231,7 +231,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Return a replica to move, as (partition, position), avoiding the partitions in `chain`."""
+    """Pick the next replica to move, as (partition, position), in a partition not in `chain`."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

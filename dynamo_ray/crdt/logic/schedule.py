@@ -1,10 +1,9 @@
-"""Decides which of a client's concurrent changes of a shared value are written together, and when.
+"""Batches and orders one client's concurrent changes of a CRDT.
 
-Changes can be combined if they have the same *batch key*, which stands for their options and for
-whether they read. Each batch key has at most one batch in flight, and its changes keep their order.
-Batches with different keys run concurrently, so that an addition does not depend on a read. But a
-change never overtakes an earlier one if one of them may remove what the other adds (rule
-ordered-changes).
+Changes can share a batch if they have the same *batch key*: their request options, and whether they
+need a read. Each batch key has one batch in flight at most, and keeps its changes in order. Other
+batches run concurrently, so that an addition does not depend on a read. But two changes are never
+reordered if one may remove what the other adds (rule ordered-changes).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class Schedule(Generic[C]):
         return bool(self._waiting or self._running)
 
     def add(self, change: C) -> bool:
-        """Add a change. Return True if it starts now, as a batch of its own."""
+        """Schedule a CRDT change. Return True if it can be written now, False if it is queued."""
         key, number = change.batch_key, next(self._arrivals)
         if not self:
             self._running[key], self._subjects = {change: number}, None
@@ -100,7 +99,7 @@ class Schedule(Generic[C]):
 
 
 class _Subjects:
-    """An index of the unfinished changes by the items and fields that they add or may remove."""
+    """An index of pending CRDT changes by set item or dict field, used to find conflicts."""
 
     def __init__(self) -> None:
         # By (whether they add, subject), and then by batch key, in ascending order.

@@ -1,4 +1,4 @@
-"""Checkers that compare the calls on shared values with the model in crdt/sim/history.py."""
+"""Checks the results of simulated CRDT operations against the model in crdt/sim/history.py."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield (call, the changes reflected in its key's final value) for each successful call."""
+    """Pair each successful call with the changes that the final read of its key included."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:

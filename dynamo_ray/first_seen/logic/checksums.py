@@ -1,9 +1,9 @@
-"""The stored record of a log's length and checksum, which reveals lost or altered segments.
+"""Encodes the length and checksum of a deduplication set's log, to detect lost or altered data.
 
     u8 format = 1 · u64 number of segments · their checksum (16 bytes) · u64 version of the set's id
-    · checksum of the log's prefix and the fields before (16 bytes)
+    · checksum of the log's key prefix and the fields before (16 bytes)
 
-The checksum of the segments is a hash chain that starts from the log's prefix.
+A segment is one append to the log. The segments' checksum is a hash chain seeded with the prefix.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def empty_record(log: bytes) -> ChecksumRecord:
 
 
 def first_record(log: bytes) -> ChecksumRecord:
-    """Return the length and checksum of a newly created log with the key prefix `log`."""
+    """Return the initial length and checksum of a deduplication set's log (key prefix `log`)."""
     return ChecksumRecord(1, chained(empty_record(log).checksum, FIRST_SEGMENT))
 
 
@@ -43,7 +43,7 @@ def encode_record(log: bytes, record: ChecksumRecord) -> bytes:
 
 
 def decode_record(log: bytes, stored: bytes) -> ChecksumRecord | None:
-    """Decode the checksum record of `log`. Return None if `stored` is corrupt or another log's."""
+    """Decode a log's stored length and checksum; return None if corrupt or from another log."""
     if len(stored) < FIELDS.size:
         return None
     record = ChecksumRecord(*FIELDS.unpack_from(stored)[1:])

@@ -1,11 +1,11 @@
-"""The linearizable keys in which a `first_seen` set is stored. All begin with PREFIX.
+"""The names of the linearizable keys that store a `first_seen` deduplication set.
 
-    id:NAME                 the set's id, which names its log
-    log:HASH:ID:NUMBER      a segment (segments.py)
+A set is an append-only log of hashes. Its keys begin with PREFIX, and sort in this order:
+
+    id:NAME                 the current ID of the set called NAME (HASH is the hash of NAME)
+    log:HASH:ID:NUMBER      one batch of appended hashes (segments.py)
     log:HASH:ID:CHECKSUM    the log's length and checksum (checksums.py)
-    log:HASH:ID:VOID        a flag that the set was forgotten, while its log is being deleted
-
-The keys of a log sort in this order.
+    log:HASH:ID:VOID        a flag that the set was deleted, kept while its log is being removed
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def is_id(value: bytes) -> bool:
 
 
 def logs_of(name: bytes) -> bytes:
-    """Return the prefix of all logs that the set `name` has had."""
+    """Return the key prefix of all data, current or old, of the deduplication set `name`."""
     return b"%b%b:" % (LOG_PREFIX, blake2b(name, digest_size=16).hexdigest().encode())
 
 
@@ -39,5 +39,5 @@ def needs_checksum(log: bytes) -> bool:
 
 
 def set_of_log(key: bytes) -> bytes:
-    """Extract the hash of the set's name from the key of a log segment."""
+    """Return the hashed name of the deduplication set whose data is stored under `key`."""
     return key.removeprefix(LOG_PREFIX).partition(b":")[0]

@@ -16,9 +16,9 @@ Rank = tuple[str, int]  # an id, and how many places after it
 
 
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
-    """Return whether an imported or rewritten checkpoint can count as the thread's newest.
+    """Return whether the imported or overwritten checkpoint `entry` sorts last in its thread.
 
-    `stored` tells whether the ids `entry.id` and `entry.parent` are already in the thread's log.
+    `stored` contains the ids `entry.id` and `entry.parent` if those checkpoints already exist.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -30,10 +30,10 @@ def split_lists(
     parent: Mapping[str, Body],
     writes_page: bool,
 ) -> dict[str, Body]:
-    """Return a checkpoint's large `channels`, with the changed `lists` sharing `parent`'s parts.
+    """Return `channels` with lists split into chunks, reusing the `parent` checkpoint's chunks.
 
-    New parts cost a request, unless the commit `writes_page` anyway. So until then, new items stay
-    in the checkpoint's entry if they fit.
+    Storing new chunks costs an extra request. So appended items stay inline in the checkpoint while
+    they fit, unless this commit makes that request anyway (`writes_page`).
     """
     names = [name for name, body in channels.items() if isinstance(body, SplitValue)]
     names += [name for name in lists if name in parent]
@@ -52,7 +52,7 @@ def split_lists(
 
 
 def _split(value: bytes, old: Body, room: int) -> Body:
-    """Split `value`, reusing the parts of `old`, and leaving a tail of at most `room` bytes."""
+    """Split `value` into chunks, reusing those of `old`. Up to `room` final bytes stay inline."""
     header, rest = value[:HEADER_BYTES], memoryview(value)[HEADER_BYTES:]
     parts, digests = _shared_parts(rest, old)
     if not parts and len(value) <= length_of(old):  # replaced rather than extended
@@ -71,7 +71,7 @@ def _split(value: bytes, old: Body, room: int) -> Body:
 
 
 def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
-    """Return the leading parts of `old` with which `rest` begins, and their digests."""
+    """Return the chunks of `old` that form a prefix of the new bytes `rest`, and their digests."""
     if not isinstance(old, SplitValue):
         return [], []
     count = 0

@@ -90,7 +90,7 @@ class SlowPath(Member):
     has_more_exact = False  # all nodes have the feature level MORE_EXACT
 
     def admitting(self, kind: int) -> EffectRunner:
-        """Return the runner whose admission control counts fast-path requests of this kind."""
+        """Return the component that does admission control for requests of this kind."""
         # Exact gets wait for no disk, so they count with the ordinary requests.
         return self.exact if kind == Operate.KIND else self.ordinary
 
@@ -251,7 +251,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Move queued requests from the C fast path to Python, until C has a request in flight."""
+        """Unblock the C fast path's queue: while C is idle, pass its queued requests to Python."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):

@@ -67,7 +67,7 @@ class Writer(Generic[Record]):
 
     @property
     def has_jobs(self) -> bool:
-        """Whether calls of `run` wait for the log."""
+        """Whether any function passed to `run` is still queued."""
         return bool(self._jobs)
 
     def write_soon(self) -> None:
@@ -164,7 +164,7 @@ class Writer(Generic[Record]):
         self._in_thread(write, lambda working: self._on_end(records, size, working.result))
 
     def on_background_end(self, records: list[Record], is_written: bool) -> None:
-        """Finish a batch that `start` took. If nothing of it was appended, `write` gets it."""
+        """Complete a background append, or retry it in the log's thread if it wrote nothing."""
         size = sum(map(self._size_of, records))
         if is_written:
             self._on_end(records, size, lambda: None)

@@ -313,9 +313,9 @@ class History:
             del self.known_at[where]
 
     def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
-        """Remove the unsynced writes that `node` lost from the record of the writes it has logged.
+        """Forget that `node` logged the writes that it lost because they were not fsynced.
 
-        A write stays in the record if any of the {key: state} maps in `kept` includes that write.
+        `kept` are the {key: state} maps that survived. Writes in any of them still count as logged.
         """
         for (name, key), numbers in self.known_at.items():
             if name == node:

@@ -13,7 +13,7 @@ from dynamo_ray.storage.log import segment_path
 
 
 class SimulatedSyncThread:
-    """Has the methods of native/log/sync_thread.c, but writes through the disk object of `log`."""
+    """Simulates the C thread that appends to `log` and fsyncs it (native/log/sync_thread.c)."""
 
     def __init__(self, process: Process, log: DurableLog) -> None:
         self.event = id(self)  # in place of a file descriptor

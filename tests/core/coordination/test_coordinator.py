@@ -441,7 +441,7 @@ def test_pending_put_is_replicated_to_the_replacement_of_the_owner_that_stored_i
     assert isinstance(done, PutDone) and not done.failures
 
 
-def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
+def test_get_ignores_the_reply_of_a_replaced_owner_and_asks_the_new_owner() -> None:
     for held, replacements in ((Fetched([HELD], True), 1), (Refused(Code.NOT_READY), 0)):
         at = coordinator()
         first, *_ = ask(at, replace(GET, options=STRICT))
@@ -549,7 +549,7 @@ def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
     return first, second
 
 
-def test_ring_change_does_not_split_a_batch_put_while_its_first_try_may_succeed() -> None:
+def test_batch_put_is_not_regrouped_by_new_owners_while_its_first_attempt_is_pending() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     copies = reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
@@ -579,7 +579,7 @@ def test_batch_put_that_every_owner_refused_is_split_and_retried_after_a_ring_ch
     assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
 
 
-def test_batch_put_split_by_a_ring_change_times_out_on_time_for_unanswered_keys_only() -> None:
+def test_only_unanswered_keys_time_out_in_a_batch_put_split_by_a_ring_change() -> None:
     at = coordinator(w=1)
     keys = keys_of_different_routes(2)
     other = next(key for key in keys if ROUTING.ring.owners(partition_of(key, 16)) != OWNERS)
@@ -743,7 +743,7 @@ def test_requests_that_one_node_refused_for_a_ring_mismatch_share_one_view_excha
     assert at.on_exchanged(OWNERS[0], 0.1, WALL) == []
 
 
-def test_finished_get_is_not_resent_when_its_membership_view_exchange_completes() -> None:
+def test_get_refused_for_a_ring_mismatch_is_not_retried_if_it_has_already_finished() -> None:
     at = coordinator()
     first, *others = ask(at, GET)
     assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
@@ -797,7 +797,7 @@ def test_node_that_is_both_fallback_replica_and_new_owner_counts_once_toward_w()
     assert to_client(reply(at, elsewhere, Merged()))
 
 
-def test_new_owner_that_refused_the_initial_write_still_gets_a_replica() -> None:
+def test_put_is_still_replicated_to_a_new_owner_that_was_not_ready_at_first() -> None:
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
     reply(at, mint, OTHER)
@@ -832,7 +832,7 @@ def test_timed_out_put_is_not_resent_after_view_exchange() -> None:
     assert exchanged(at, OWNERS[0]) == []
 
 
-def test_put_moves_to_the_next_owner_if_the_new_owner_is_suspected() -> None:
+def test_put_rerouted_by_a_ring_change_fails_over_if_its_new_target_is_suspected() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)

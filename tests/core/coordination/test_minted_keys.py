@@ -61,7 +61,7 @@ def test_key_that_a_node_refuses_fails_without_failing_the_rest_of_the_batch_put
     assert list(ended.failures) == [others[0], refused, others[1]]
 
 
-def test_version_from_a_late_reply_to_a_put_is_merged_with_that_of_the_first_reply() -> None:
+def test_versions_from_the_first_and_a_late_reply_to_one_put_are_merged() -> None:
     it = made(Minted(STATES, CLOCKS))
     assert not it.on_late(Minted(STATES, CLOCKS)), "the same result adds nothing"
     late = state(version(dot("b", 1), b"v"))

@@ -138,7 +138,7 @@ def reply_of(held: bytes | None, now_ms: int = NOW) -> GetDone:
     return done
 
 
-def test_context_token_is_the_mac_followed_by_the_states_clock() -> None:
+def test_mac_and_vector_clock_from_a_get_reply_form_a_valid_context_token() -> None:
     held = state(version(dot("a", 1), b"v"))
     done = reply_of(held)
     assert done.states == [held]

@@ -52,7 +52,9 @@ def is_gone(stage: Stage) -> bool:
     "n, is_enabled, first",
     [(2, True, Accept), (3, True, Accept), (4, True, Vote), (3, False, Vote)],
 )
-def test_expiry_is_conditional_only_if_enabled_and_two_owners_are_a_majority(n, is_enabled, first):
+def test_expiry_skips_the_paxos_prepare_phase_only_if_enabled_and_two_owners_are_a_majority(
+    n, is_enabled, first
+):
     stage = leased(n, is_enabled=is_enabled)
     assert requests_within(stage, TTL_MS + 1000) == [first, Forget]
     assert is_gone(stage)
@@ -68,7 +70,7 @@ def test_owner_that_missed_a_later_write_does_not_replace_it_with_a_tombstone() 
     assert all(one.content.endswith(b"lasting") for one in registers(stage))
 
 
-def test_proposer_promises_a_tombstone_but_accepts_it_only_after_another_owner() -> None:
+def test_proposer_keeps_an_expired_value_until_another_owner_accepts_the_deletion() -> None:
     stage = leased()
     stage.holds = lambda source, target, message: isinstance(message, Accept)
     stage.go(TTL_MS + 1000)
@@ -97,7 +99,7 @@ def test_tombstone_that_the_last_owner_refused_is_written_again_before_it_is_rem
 
 
 @pytest.mark.parametrize("is_estimated", [False, True])
-def test_no_tombstone_is_proposed_before_the_owner_has_timed_the_whole_lifetime(is_estimated):
+def test_owner_expires_a_key_only_after_the_full_ttl_has_passed_on_its_own_clock(is_estimated):
     node = leased().nodes[0]
     acceptor, rules = node.owner.acceptor, node.owner._remover.rules
     if is_estimated:
@@ -115,7 +117,7 @@ def test_no_tombstone_is_proposed_before_the_owner_has_timed_the_whole_lifetime(
         (False, 256, 0, [Accept], [Vote, Forget]),
     ],
 )
-def test_busy_node_keeps_a_short_expired_value_until_its_tombstone_can_be_removed(
+def test_busy_node_postpones_the_cleanup_of_small_expired_values(
     is_busy, size, ahead_ms, early, late
 ) -> None:
     stage = leased(value=bytes(size), ttl_ms=500, ahead_ms=ahead_ms)
@@ -125,7 +127,7 @@ def test_busy_node_keeps_a_short_expired_value_until_its_tombstone_can_be_remove
 
 
 @pytest.mark.parametrize("promised", [b"short", b"\xff" * 52], ids=["short", "greatest"])
-def test_expiry_is_retried_after_a_reply_with_a_promise_but_no_refusal(promised) -> None:
+def test_deleting_an_expired_key_is_retried_after_a_malformed_paxos_reply(promised) -> None:
     stage = leased()
     answer, damaged = stage.answer, [Accepted([], [], [promised])] * 2
 

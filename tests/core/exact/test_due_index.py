@@ -27,7 +27,7 @@ def test_timer_wheel_returns_each_key_on_time_after_at_most_four_early_wakeups()
     assert not due and max(early.values()) <= 4
 
 
-def test_keys_due_far_in_the_future_share_buckets_and_empty_buckets_are_freed() -> None:
+def test_timer_wheel_groups_distant_deadlines_into_few_buckets_and_frees_empty_ones() -> None:
     index, keys = DueIndex(), [b"%d" % n for n in range(5000)]
     for second, key in enumerate(keys):
         index.add(0, key, 86_400_000 + 1000 * second, 0)

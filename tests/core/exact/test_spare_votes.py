@@ -81,7 +81,7 @@ def test_paxos_recovery_waits_for_an_offline_former_owner_that_has_the_only_copy
     assert stage.get(2) == b"value"
 
 
-def test_vote_recovery_stops_waiting_for_a_down_node_once_that_node_is_replaced() -> None:
+def test_paxos_recovery_stops_waiting_for_a_down_node_once_that_node_is_replaced() -> None:
     stage = Stage(1)
     stage.nodes[2].stop(0)
     stage.lose_disk(0)
@@ -93,7 +93,7 @@ def test_vote_recovery_stops_waiting_for_a_down_node_once_that_node_is_replaced(
     assert stage.get(0) == b"new"
 
 
-def test_registers_left_by_a_transfer_do_not_revive_a_key_removed_since(monkeypatch) -> None:
+def test_stale_copy_left_by_a_partition_transfer_does_not_revive_a_deleted_key(monkeypatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
     stage = committed()
     stage.release()

@@ -33,7 +33,7 @@ def test_two_writer_ids_of_one_node_are_tracked_separately() -> None:
     assert not clock({writer("a", key_epoch=1): 9}).covers(dot("a", 1, key_epoch=2))
 
 
-def test_writer_id_has_30_bytes_with_node_incarnation_and_key_epoch() -> None:
+def test_writer_id_has_30_bytes_and_is_formatted_as_readable_text() -> None:
     one = writer_id(node_id("a"), incarnation(7), 3)
     assert len(one) == 30
     assert writer_text(one).startswith("6161616161616161#")

@@ -355,7 +355,7 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
     run(scenario())
 
 
-def test_paxos_store_refuses_a_register_whose_bytes_look_like_a_delta_log_record(
+def test_paxos_store_refuses_data_that_recovery_would_mistake_for_a_delta(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -370,7 +370,7 @@ def test_paxos_store_refuses_a_register_whose_bytes_look_like_a_delta_log_record
 # ---- whether the node has voted
 
 
-def test_paxos_store_counts_as_new_across_restarts_until_the_node_begins_voting(
+def test_paxos_store_is_reported_as_unused_until_voting_begins_even_after_a_restart(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -447,7 +447,7 @@ def test_deleted_file_that_marks_a_node_as_a_paxos_voter_is_recreated_at_startup
     run(scenario())
 
 
-def test_file_that_marks_a_node_as_a_paxos_voter_is_written_once_a_full_disk_has_space(
+def test_loss_of_paxos_state_is_detected_even_if_the_disk_was_full_when_voting_began(
     home: Home, disk: type[Watched]
 ) -> None:
     async def scenario() -> None:
