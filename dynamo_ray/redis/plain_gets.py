@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.client.exact import MAX_KEYS, read_request
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.process import runtime
@@ -24,6 +25,7 @@ _STARTS = b"*2\r\n$3\r\nGET\r\n", b"*2\r\n$3\r\nget\r\n"
 
 OnValues = Callable[[Sequence[bytes | None] | None], None]
 """Takes the values of the keys, or None if some key could not be read."""
+_Gets = tuple[list[bytes], OnValues]
 
 
 def keys_of_gets(data: bytes) -> list[bytes] | None:
@@ -46,31 +48,25 @@ class PlainGets:
         self._ask = ask
         self._timeout_s = TIMEOUT_SHARE * timeout_s
         self._loop = asyncio.get_running_loop()
-        self._keys: list[bytes] = []
-        self._callers: list[tuple[OnValues, int]] = []  # each with the end of its keys
+        self._queue = BatchQueue[_Gets](BatchPolicy(), lambda gets: len(gets[0]))
 
     def read(self, keys: list[bytes], on_values: OnValues) -> None:
-        if not self._keys:
+        if not self._queue.rows:
             self._loop.call_soon(self._send)
-        self._keys += keys
-        self._callers.append((on_values, len(self._keys)))
-        if len(self._keys) > MAX_KEYS - MAX_GETS:  # the next connection's keys might not fit
-            self._send()
+        self._queue.rows.append((keys, on_values))
 
     def _send(self) -> None:
-        keys, callers = self._keys, self._callers
-        if not keys:
-            return
-        self._keys, self._callers = [], []
-        message = read_request(keys)
-        self._ask(message, runtime.monotonic() + self._timeout_s, partial(self._on_reply, callers))
+        while batch := self._queue.take(MAX_KEYS, MAX_KEYS):
+            message = read_request([key for keys, _ in batch for key in keys])
+            expires = runtime.monotonic() + self._timeout_s
+            self._ask(message, expires, partial(self._on_reply, batch))
 
-    def _on_reply(self, callers: list[tuple[OnValues, int]], reply: Any) -> None:
-        self._loop.call_soon(_answer, callers, reply)  # the coordinator is not reentrant
+    def _on_reply(self, batch: list[_Gets], reply: Any) -> None:
+        self._loop.call_soon(_answer, batch, reply)  # the coordinator is not reentrant
 
 
-def _answer(callers: list[tuple[OnValues, int]], reply: Any) -> None:
+def _answer(batch: list[_Gets], reply: Any) -> None:
     has_failed, start = not isinstance(reply, ExactDone) or reply.failures, 0
-    for on_values, end in callers:
-        on_values(None if has_failed else reply.values[start:end])
-        start = end
+    for keys, on_values in batch:
+        on_values(None if has_failed else reply.values[start : start + len(keys)])
+        start += len(keys)

@@ -11,19 +11,18 @@ from itertools import chain, islice
 from typing import Any
 
 from dynamo_ray.add_ons import SETS_PREFIX
-from dynamo_ray.core.client.exact import Batch, may_retry
+from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.logic.batch_queues import Row
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text
 from dynamo_ray.redis.logic.jobs import ClusterError, InternalError, Job, Step, Words
 from dynamo_ray.redis.logic.own_keys import is_own, may_be_own
-from dynamo_ray.redis.logic.scheduler import Scheduler
+from dynamo_ray.redis.logic.scheduler import Request, Scheduler
 from dynamo_ray.redis.replies import Reply
 
 Ask = Callable[[Any, float, Callable[[Any], None]], None]
@@ -165,10 +164,10 @@ class Store:
             return
         self._is_scheduled = False
         scheduler, now = self._scheduler, runtime.monotonic()
-        for request, message in scheduler.advance(now, runtime.wall_ms()):
-            deadline = min([job.deadline for row in request.rows for job in row.jobs])
+        for request in scheduler.advance(now, runtime.wall_ms()):
+            deadline = min([job.deadline for row in request.batch.rows for job in row.jobs])
             expires = min(deadline, now + self.timeout_s) + LAST_ATTEMPT_SHARE * self.timeout_s
-            self._ask(message, expires, partial(self._on_reply, request))
+            self._ask(request.message, expires, partial(self._on_reply, request))
         finished, scheduler.finished = scheduler.finished, []
         for job in finished:
             job.end()
@@ -190,7 +189,7 @@ class Store:
         if not self._is_scheduled:
             self._advance()
 
-    def _on_reply(self, request: Batch[Row], reply: Any) -> None:
+    def _on_reply(self, request: Request, reply: Any) -> None:
         self._scheduler.on_reply(request, reply, runtime.monotonic(), runtime.wall_ms())
         if not self._is_scheduled:
             self._schedule()

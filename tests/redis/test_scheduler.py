@@ -12,7 +12,7 @@ from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.commands.transactions import _run_if_unchanged
-from dynamo_ray.redis.logic.batch_queues import READ_BATCHES, WRITE_BATCHES
+from dynamo_ray.redis.logic.batch_queues import MAX_REPLY_BYTES, WRITES
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.jobs import Job, Step
 from dynamo_ray.redis.logic.scheduler import Scheduler
@@ -44,13 +44,13 @@ class Driver:
     def answer(self, ask, *rows):
         """Reply with (end, version, value) for each row."""
         reply = ExactDone(*zip(*rows, strict=True), [0] * len(rows))
-        self.scheduler.on_reply(ask.request, reply, self.now, WALL_MS)
+        self.scheduler.on_reply(ask, reply, self.now, WALL_MS)
 
     def fail(self, ask, code):
         count = len(ask.message.keys)
         failures = [Failure(at, code, 2, 0) for at in range(count)]
         reply = ExactDone([0] * count, [0] * count, [None] * count, [0] * count, 0, failures)
-        self.scheduler.on_reply(ask.request, reply, self.now, WALL_MS)
+        self.scheduler.on_reply(ask, reply, self.now, WALL_MS)
 
     def replies(self, job):
         return job.replies if job in self.scheduler.finished else None
@@ -209,7 +209,7 @@ def test_command_refused_before_taking_effect_is_retried_until_its_deadline(line
     while driver.replies(job) is None:
         for ask in driver.asks(max(0, (driver.scheduler.wakes_at() or 0) - driver.now)):
             ids += ask.message.ids
-            driver.scheduler.on_reply(ask.request, Refused(code, ""), driver.now, WALL_MS)
+            driver.scheduler.on_reply(ask, Refused(code, ""), driver.now, WALL_MS)
     assert driver.code(job) == "OVERLOADED" and TIMEOUT_S < driver.now < TIMEOUT_S + 0.1
     assert 10 < len(ids) < 1000 and (line == "GET a" or len(set(ids)) == len(ids))
     assert not driver.scheduler._writers and driver.scheduler.wakes_at() is None
@@ -253,12 +253,12 @@ def test_expire_refused_by_an_older_node_falls_back_to_read_and_conditional_writ
 
 def test_slow_requests_hold_up_other_keys_only_briefly():
     driver = Driver()
-    for n in range(WRITE_BATCHES.max_fresh):
+    for n in range(WRITES.max_fresh):
         driver.add(f"SET hung{n} 1")
         assert len(driver.asks()) == 1
     driver.add("SET a 1")
-    assert driver.asks() == [] and driver.scheduler.wakes_at() == WRITE_BATCHES.fresh_s
-    assert len(driver.asks(WRITE_BATCHES.fresh_s)) == 1
+    assert driver.asks() == [] and driver.scheduler.wakes_at() == WRITES.fresh_s
+    assert len(driver.asks(WRITES.fresh_s)) == 1
 
 
 @pytest.mark.parametrize("before, after, waits", [(1, 1, False), (20, 20, False), (20, 1, True)])
@@ -282,7 +282,7 @@ def test_operation_id_timestamps_do_not_go_back_when_a_node_reports_an_earlier_t
         refusal = ExactDone(
             [0], [0], [None], [0], WALL_MS + ahead_ms, [Failure(0, Code.EXPIRED, 0, 0)]
         )
-        driver.scheduler.on_reply(ask.request, refusal, driver.now, WALL_MS)
+        driver.scheduler.on_reply(ask, refusal, driver.now, WALL_MS)
         (ask,) = driver.asks(0.01)
         times.append(int.from_bytes(ask.message.ids[0][:8]))
         driver.answer(ask, (Outcome.DONE, 1, b"1"))
@@ -294,7 +294,7 @@ def test_operation_ids_use_the_new_time_and_stay_unique_if_the_clock_is_set_back
     driver.add("SET a 1")
     (ahead,) = driver.scheduler.advance(0.0, WALL_MS + 3_600_000)
     driver.add("SET b 1")
-    ((_, message),) = driver.asks()
+    ((*_, message),) = driver.asks()
     driver.answer(ahead, (Outcome.DONE, 1, None))
     assert int.from_bytes(message.ids[0][:8]) == WALL_MS
     assert message.ids[0][8:13] != ahead.message.ids[0][8:13]
@@ -306,4 +306,4 @@ def test_reads_are_retried_in_smaller_batches_if_the_reply_exceeds_the_size_limi
         driver.add(f"GET k{n}")
     driver.fail(*driver.asks(), Code.TOO_LONG)
     sizes = [len(ask.message.keys) for ask in driver.asks(0.01)]
-    assert sizes and max(sizes) * MIB <= READ_BATCHES.max_reply_bytes
+    assert sizes and max(sizes) * MIB <= MAX_REPLY_BYTES

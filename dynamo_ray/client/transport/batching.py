@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from dynamo_ray.client.arguments import KEYS_PER_REQUEST, Columns, bool_of, quorum_of, timeout_of
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
+from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue, SentBatch
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
 from dynamo_ray.wire.flush_scheduler import scheduler_for
@@ -111,8 +111,8 @@ class Batch:
         self._options = options
         self._loop = asyncio.get_running_loop()
         self._turn = scheduler_for(self._loop)
-        self._waiting: deque[_Waiting] = deque()
-        self._in_flight = 0
+        self._queue = BatchQueue[_Waiting](BatchPolicy(MAX_IN_FLIGHT))
+        self._waiting = self._queue.rows
         self._scheduled = False
         self._waking = 0  # answered batches whose callers have not run yet
         self._is_blocked = False  # the window is full; `_on_room` will be called
@@ -124,7 +124,7 @@ class Batch:
         future: asyncio.Future[Any] = loop.create_future()
         self._waiting.append((row, future, loop.time()))
         if not (self._waking or self._scheduled):
-            if self._in_flight or self._turn.receiving or self._sender.is_used:
+            if self._queue.in_flight or self._turn.receiving or self._sender.is_used:
                 self._schedule()
             else:
                 # Nothing is in flight to batch with, so send now, not on the next loop iteration.
@@ -141,8 +141,8 @@ class Batch:
         self._send_waiting()
 
     def _send_waiting(self) -> None:
-        self._scheduled = False
-        while self._waiting and self._in_flight < MAX_IN_FLIGHT and not self._is_blocked:
+        self._scheduled, now = False, self._loop.time()
+        while self._waiting and self._queue.opens_at <= now and not self._is_blocked:
             batch = self._first_batch()
             if not batch:
                 continue  # all callers were cancelled
@@ -152,34 +152,22 @@ class Batch:
             if not count:
                 self._is_blocked = True
                 break
-            self._take(count)
-            awaited = [one for one in batch[:count] if not one[1].done()]
+            awaited = [one for one in self._take(count) if not one[1].done()]
             if not awaited:
                 continue
             if len(awaited) < len(batch):
                 rows, futures, times = zip(*awaited, strict=True)
                 columns, weight = tuple(zip(*rows, strict=True)), 0
-            self._in_flight += 1
-            self._sender.send(
-                columns,
-                self._options,
-                times[0],
-                partial(self._on_answer, futures),
-                partial(_is_awaited, futures),
-                weight,
-            )
+            on_answer = partial(self._on_answer, self._queue.on_sent(awaited, now))
+            awaits = partial(_is_awaited, futures)
+            self._sender.send(columns, self._options, times[0], on_answer, awaits, weight)
         if self._waiting:
             self._hold()
             if self._timer is None:
                 self._set_timer()
 
     def _take(self, count: int) -> list[_Waiting]:
-        waiting = self._waiting
-        if count == len(waiting):
-            taken = list(waiting)
-            waiting.clear()
-        else:
-            taken = [waiting.popleft() for _ in range(count)]
+        taken = self._queue.take(count)
         if held := min(count, self._held):
             self._held -= held
             self._sender.release([row for row, *_ in taken[:held]])
@@ -224,14 +212,14 @@ class Batch:
         if waiting:
             self._set_timer()
 
-    def _on_answer(self, futures: Sequence[asyncio.Future[Any]], reply: Any, is_last: bool) -> None:
-        self._settle(reply, futures, is_last)
+    def _on_answer(self, batch: SentBatch[_Waiting], reply: Any, is_last: bool) -> None:
+        self._settle(reply, [future for _, future, _ in batch.rows], is_last)
         if not is_last:
             return
-        self._in_flight -= 1
+        self._queue.on_reply(batch, self._loop.time())
         if self._waiting:
             self._schedule()
-        if len(futures) > 1:
+        if len(batch.rows) > 1:
             # The callers run next, and are likely to submit more operations. Sending the first of
             # those at once would take two requests where one is enough.
             self._waking += 1

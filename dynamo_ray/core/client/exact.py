@@ -9,26 +9,20 @@ Owners apply each operation id at most once. To avoid applying a write twice, a 
 only if the write was refused (rule known-outcomes). Each request tells the owners which operations
 have finished, so that the owners can forget those ids.
 
-The Python client batches in client/transport/batching.py instead of a BatchQueue, because its exact
-and ordinary keys share one congestion window. Its requests cross the network, so after a temporary
-refusal it resends the same ids (attempts.py), and takes new ids only if their timestamps were
-refused. `first_seen` (deduplication) batches keys in log segments. Its writes are idempotent, so it
-also repeats writes whose outcome is unknown.
+The Python client's requests cross the network, so after a temporary refusal it resends the same ids
+(attempts.py). The writes of `first_seen` are idempotent, so it may repeat any of them.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.ids import CLIENT_BYTES, ID_BYTES, SET_BACK_MS, IdGenerator
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import TRANSIENT, Code, Failure, Refused
-from dynamo_ray.core.settings import Limits
 
-R = TypeVar("R")
 MAX_KEYS = 250  # in one request
 # The failures after which a write may have been applied. With TOO_LONG, only its reply was lost.
 OUTCOME_UNKNOWN = frozenset({Code.UNKNOWN, Code.TOO_LONG})
@@ -154,95 +148,3 @@ class ExactClient:
             if ids and generator.has_made(ids[0]):
                 return generator
         return None  # `on_time` has replaced it
-
-
-class BatchPolicy(NamedTuple):
-    """The rules for when a BatchQueue sends a request, and how large the reply may get.
-
-    Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
-    in flight. A request stops counting after `fresh_s`, so that a hung node delays no other keys.
-
-    A caller that gets a reply often sends another operation at once. To batch these, the queue
-    waits for one new operation per answered one, if the batch would then reach `min_gathered`.
-    The wait is limited to `gather_share` times the last request's duration, and to `max_gather_s`.
-    """
-
-    max_reply_bytes: int
-    max_in_flight: int
-    max_fresh: int
-    fresh_s: float
-    min_gathered: int = 0
-    gather_share: float = 0.0
-    max_gather_s: float = 0.0
-
-
-class Batch(Generic[R]):
-    """The operations of one request in flight, with their ids if they are writes."""
-
-    __slots__ = ("ids", "queue", "rows", "sent_at")
-
-    def __init__(self, queue: BatchQueue[R], rows: list[R], sent_at: float) -> None:
-        self.queue, self.rows, self.sent_at = queue, rows, sent_at
-        self.ids: Sequence[bytes] = ()
-
-
-class BatchQueue(Generic[R]):
-    """A queue of operations to send in batches. `value_of` extracts a queued write's value."""
-
-    def __init__(
-        self,
-        policy: BatchPolicy,
-        limits: Limits,
-        value_of: Callable[[R], bytes | None] | None = None,
-    ) -> None:
-        self.rows: deque[R] = deque()
-        self.has_writes = value_of is not None
-        self._policy, self._limits, self._value_of = policy, limits, value_of
-        self._in_flight: dict[Batch[R], None] = {}  # oldest first
-        self._gather_until, self._expected_rows = 0.0, 0
-        self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
-
-    @property
-    def opens_at(self) -> float | None:
-        """The earliest time to send the next batch, or None if too many requests are in flight."""
-        policy = self._policy
-        if len(self._in_flight) < policy.max_fresh:
-            return self._gather_until if len(self.rows) < self._expected_rows else 0.0
-        if len(self._in_flight) >= policy.max_in_flight:
-            return None
-        return list(self._in_flight)[-policy.max_fresh].sent_at + policy.fresh_s
-
-    def is_open(self, now: float) -> bool:
-        opens_at = self.opens_at
-        return opens_at is not None and opens_at <= now
-
-    def take(self) -> list[R]:
-        """Remove and return as many queued operations as fit into one request."""
-        most = max(1, self._policy.max_reply_bytes // (self._value_bytes + 1))
-        count = min(most, MAX_KEYS, self._limits.batch_keys, len(self.rows))
-        if self._value_of is None:
-            return [self.rows.popleft() for _ in range(count)]
-        rows, size = list[R](), 0
-        while len(rows) < count:
-            size += len(self._value_of(self.rows[0]) or b"")
-            if rows and size > self._limits.batch_bytes:
-                break
-            rows.append(self.rows.popleft())
-        return rows
-
-    def on_sent(self, rows: list[R], now: float) -> Batch[R]:
-        batch = Batch(self, rows, now)
-        self._in_flight[batch], self._expected_rows = None, 0
-        return batch
-
-    def on_reply(self, batch: Batch[R], reply: ExactDone | Refused, now: float) -> None:
-        del self._in_flight[batch]
-        policy, expected = self._policy, len(batch.rows) + len(self.rows)
-        if policy.max_gather_s and expected >= policy.min_gathered:
-            wait_s = min(policy.max_gather_s, policy.gather_share * (now - batch.sent_at))
-            self._gather_until, self._expected_rows = now + wait_s, min(MAX_KEYS, expected)
-        values = reply.values if isinstance(reply, ExactDone) else ()
-        largest = max(map(len, filter(None, values)), default=0)
-        if Code.TOO_LONG in [failure.code for failure in failures_of(reply, 1)]:
-            largest = self._limits.value_bytes
-        self._value_bytes = max(largest, self._value_bytes * 7 // 8)

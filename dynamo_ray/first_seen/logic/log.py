@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
+from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic import segments
@@ -67,6 +68,9 @@ class Waiter(NamedTuple, Generic[To]):
     entry: Entry
     deadline: float
 
+    def size(self) -> int:
+        return segments.ENTRY_HEAD.size + len(self.entry.digests)
+
 
 class _Round(NamedTuple, Generic[To]):
     waiters: list[Waiter[To]]
@@ -90,12 +94,12 @@ class SeenLog(Generic[To]):
         self.is_behind = self._is_loading = True
         self._is_reading = False
         self._page = 1
-        self._waiting: deque[Waiter[To]] = deque()
+        self._queue = BatchQueue[Waiter[To]](BatchPolicy(), Waiter.size)
         self._round: _Round[To] | None = None
 
     @property
     def is_idle(self) -> bool:
-        return not self._waiting and not self.has_request
+        return not self._queue.rows and not self.has_request
 
     @property
     def has_request(self) -> bool:
@@ -106,23 +110,23 @@ class SeenLog(Generic[To]):
         self.is_behind = True
 
     def on_add_keys(self, to: To, entry: Entry, deadline: float) -> list[Reply[To]]:
-        if len(self._waiting) >= MAX_WAITING:
+        if len(self._queue.rows) >= MAX_WAITING:
             return [Reply(to, BUSY)]
-        self._waiting.append(Waiter(to, entry, deadline))
+        self._queue.rows.append(Waiter(to, entry, deadline))
         return []
 
     def expire(self, now: float) -> list[Reply[To]]:
         """Answer the waiting requests whose time is up."""
         late = LOADING if self._is_loading and self.length else TIMED_OUT
-        replies = [Reply(one.to, late) for one in self._waiting if one.deadline <= now]
+        replies = [Reply(one.to, late) for one in self._queue.rows if one.deadline <= now]
         if replies:
-            self._waiting = deque(one for one in self._waiting if one.deadline > now)
+            self._queue.rows = deque(one for one in self._queue.rows if one.deadline > now)
         return replies
 
     def advance(self, now: float) -> list[Read | Append | Reply[To]]:
         """Return the reads, writes and replies now due. Call this after events and on ticks."""
         effects: list[Read | Append | Reply[To]] = [*self.expire(now)]
-        if not self._waiting or self.has_request:
+        if not self._queue.rows or self.has_request:
             return effects
         if self.is_behind:
             self._is_reading = True
@@ -162,14 +166,14 @@ class SeenLog(Generic[To]):
             self._add(segments.encode(round_.granted))
             return round_.replies
         self.is_behind = True
-        self._waiting.extendleft(reversed(round_.waiters))
+        self._queue.rows.extendleft(reversed(round_.waiters))
         return []
 
     def on_failed(self, refusal: Refused) -> list[Reply[To]]:
         """Refuse all requests, because a Read or Append failed or has an unknown outcome."""
         # A segment that is stored late is valid, and its callers find it when they ask again.
-        waiters = [*(self._round.waiters if self._round else ()), *self._waiting]
-        self._waiting.clear()
+        waiters = [*(self._round.waiters if self._round else ()), *self._queue.rows]
+        self._queue.rows.clear()
         self._round, self._is_reading, self._page = None, False, 1
         return [Reply(one.to, refusal) for one in waiters]
 
@@ -180,15 +184,11 @@ class SeenLog(Generic[To]):
         self._on_segment(self.length, segment)
 
     def _next_round(self) -> _Round[To]:
-        round_, size = _Round[To]([], [], []), len(segments.FORMAT)
+        waiters = self._queue.take(MAX_WAITING, self._step_bytes - len(segments.FORMAT))
+        round_ = _Round[To](waiters, [], [])
         pending: dict[bytes, bytes] = {}  # the keys that this round has granted so far
-        while self._waiting:
-            size += segments.ENTRY_HEAD.size + len(self._waiting[0].entry.digests)
-            if round_.waiters and size > self._step_bytes:
-                break
-            waiter = self._waiting.popleft()
+        for waiter in waiters:
             flags, granted = self._decide(waiter.entry, pending)
-            round_.waiters.append(waiter)
             round_.replies.append(Reply(waiter.to, KeysAdded(flags)))
             if granted:
                 round_.granted.append(Entry(waiter.entry.caller, b"".join(granted)))

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dynamo_ray.core.client.exact import BatchPolicy
-from dynamo_ray.core.messages.exact import Kind
-from dynamo_ray.core.settings import MIB
+from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
+from dynamo_ray.core.client.exact import MAX_KEYS, failures_of
+from dynamo_ray.core.messages.exact import ExactDone, Kind
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.redis.logic.cell import Write
 from dynamo_ray.redis.logic.jobs import Job
 
-READ_BATCHES = BatchPolicy(max_reply_bytes=8 * MIB, max_in_flight=64, max_fresh=2, fresh_s=0.05)
+MAX_REPLY_BYTES = 8 * MIB
+READS = BatchPolicy(max_in_flight=64, max_fresh=2, fresh_s=0.05)
 # A request of writes costs the owners as much as some tens of its rows, so it waits for more.
-WRITE_BATCHES = READ_BATCHES._replace(min_gathered=8, gather_share=0.5, max_gather_s=0.01)
+WRITES = READS._replace(gathered=range(8, MAX_KEYS + 1), gather_share=0.5, max_gather_s=0.01)
 NO_WRITE = Write(Kind.GET)
 # IF_INTEGER admits 18 digits, so hundreds of such amounts cannot overflow 64 bits in any order.
 MAX_MERGED_AMOUNT = 10**16
@@ -31,6 +34,27 @@ class Row:
     is_shortcut: bool = False
     amounts: Sequence[int] = ()
     """The amount that each job adds, if `write` adds the sum for several jobs."""
+
+
+class RowQueue(BatchQueue[Row]):
+    """A queue of reads or of writes, whose requests and replies stay within the size limits."""
+
+    def __init__(self, limits: Limits, has_writes: bool = False) -> None:
+        size_of = (lambda row: len(row.write.value or b"")) if has_writes else None
+        super().__init__(WRITES if has_writes else READS, size_of)
+        self.has_writes, self._limits = has_writes, limits
+        self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
+
+    def next_batch(self) -> list[Row]:
+        most = max(1, MAX_REPLY_BYTES // (self._value_bytes + 1))
+        return self.take(min(most, MAX_KEYS, self._limits.batch_keys), self._limits.batch_bytes)
+
+    def measure(self, reply: ExactDone | Refused) -> None:
+        values = reply.values if isinstance(reply, ExactDone) else ()
+        largest = max(map(len, filter(None, values)), default=0)
+        if Code.TOO_LONG in [failure.code for failure in failures_of(reply, 1)]:
+            largest = self._limits.value_bytes
+        self._value_bytes = max(largest, self._value_bytes * 7 // 8)
 
 
 def merged(rows: list[Row]) -> Row | None:

@@ -15,14 +15,13 @@ conditional-commands).
 
 from __future__ import annotations
 
-from operator import attrgetter
+import math
 from typing import NamedTuple
 from zlib import crc32
 
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.client.batching import SentBatch
 from dynamo_ray.core.client.exact import (
-    Batch,
-    BatchQueue,
     ExactClient,
     failures_of,
     is_id_refused,
@@ -33,7 +32,7 @@ from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.redis.logic.batch_queues import NO_WRITE, READ_BATCHES, WRITE_BATCHES, Row, merged
+from dynamo_ray.redis.logic.batch_queues import NO_WRITE, Row, RowQueue, merged
 from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
 from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text
 from dynamo_ray.redis.logic.jobs import Job
@@ -44,10 +43,11 @@ BACKOFF = Backoff(0.001, 0.05)
 IMMEDIATE_RETRIES = 2  # after a conflict
 
 
-class Ask(NamedTuple):
+class Request(NamedTuple):
     """A request for the Store to send to the coordinator. `Scheduler.on_reply` gets the reply."""
 
-    request: Batch[Row]
+    queue: RowQueue
+    batch: SentBatch[Row]
     message: ClientExact
 
 
@@ -69,11 +69,11 @@ class Scheduler:
         self._client_id = client_id
         self._limits = limits
         self._client = ExactClient(client_id, keeps_own_time=True)
-        self._gets = BatchQueue[Row](READ_BATCHES, limits)
-        self._inspections = BatchQueue[Row](READ_BATCHES, limits)
-        self._writes = BatchQueue[Row](WRITE_BATCHES, limits, attrgetter("write.value"))
+        self._gets = RowQueue(limits)
+        self._inspections = RowQueue(limits)
+        self._writes = RowQueue(limits, has_writes=True)
         # Writes to keys that demand another time in their ids, because a client's clock is wrong.
-        self._corrected = BatchQueue[Row](WRITE_BATCHES, limits, attrgetter("write.value"))
+        self._corrected = RowQueue(limits, has_writes=True)
         self._batch_queues = self._gets, self._inspections, self._writes, self._corrected
         self._readers: dict[bytes, list[Job]] = {}  # not yet in `_gets`
         self._writers: dict[bytes, KeyQueue] = {}
@@ -96,7 +96,7 @@ class Scheduler:
                 self._due_keys.append(key)
             queue.jobs.append(job)
 
-    def advance(self, now: float, wall_ms: int) -> list[Ask]:
+    def advance(self, now: float, wall_ms: int) -> list[Request]:
         """Return requests to send to the coordinator. Call after each event and at `wakes_at`."""
         self._set_time(now, wall_ms)
         while self._with_invalid_key:
@@ -111,36 +111,37 @@ class Scheduler:
             for row in due:
                 self._requeue(row)
         gets = self._gets
-        if self._readers and gets.is_open(now):
+        if self._readers and gets.opens_at <= now:
             gets.rows.extend(map(Row, self._readers, self._readers.values()))
             self._readers = {}
-        asks: list[Ask] = []
+        requests: list[Request] = []
         while True:
             while self._due_keys:
                 keys, self._due_keys = self._due_keys, []
                 for key in keys:
                     self._begin_turn(key)
             for queue in self._batch_queues:
-                while queue.rows and queue.is_open(now):
-                    asks += self._send(queue)
+                while queue.rows and queue.opens_at <= now:
+                    requests += self._send(queue)
             if not self._due_keys:
-                return asks
+                return requests
 
     def wakes_at(self) -> float | None:
-        times: list[float | None] = [at for at, _ in self._paused]
+        times = [at for at, _ in self._paused]
         for queue in self._batch_queues:
             if queue.rows or (queue is self._gets and self._readers):
                 times.append(queue.opens_at)
-        return min((at for at in times if at is not None), default=None)
+        return min((at for at in times if at < math.inf), default=None)
 
     def on_reply(
-        self, request: Batch[Row], reply: ExactDone | Refused, now: float, wall_ms: int
+        self, request: Request, reply: ExactDone | Refused, now: float, wall_ms: int
     ) -> None:
         self._set_time(now, wall_ms)
-        queue, rows = request.queue, request.rows
-        queue.on_reply(request, reply, now)
+        queue, rows = request.queue, request.batch.rows
+        queue.on_reply(request.batch, now)
+        queue.measure(reply)
         if queue.has_writes:
-            self._client.finish(request.ids, reply, wall_ms)
+            self._client.finish(request.message.ids, reply, wall_ms)
         for failure in failures_of(reply, len(rows)):
             if queue.has_writes and isinstance(reply, ExactDone) and is_id_refused(failure):
                 for job in rows[failure.index].jobs:
@@ -221,8 +222,8 @@ class Scheduler:
                 return
         self._writes.rows.append(row)
 
-    def _send(self, queue: BatchQueue[Row]) -> list[Ask]:
-        rows, now = queue.take(), self._now
+    def _send(self, queue: RowQueue) -> list[Request]:
+        rows, now = queue.next_batch(), self._now
         late = {row: None for row in rows for job in row.jobs if job.deadline < now}
         for row in late:
             if queue.has_writes:  # its value may include the changes of the late jobs
@@ -232,23 +233,28 @@ class Scheduler:
                 rows.remove(row)
         if not rows:
             return []
-        request = queue.on_sent(rows, now)
+        batch = queue.on_sent(rows, now)
         if not queue.has_writes:
             kind = Kind.GET if queue is self._gets else Kind.INSPECT
-            return [Ask(request, read_request([row.key for row in rows], kind))]
+            return [Request(queue, batch, read_request([row.key for row in rows], kind))]
         keys, wall_ms = [row.key for row in rows], self._wall_ms
         kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
         ttls_ms = [expiry_ms and _ttl_ms(expiry_ms, wall_ms) for expiry_ms in expiries]
-        request.ids = self._client.begin(len(rows), wall_ms, queue is self._corrected)
-        message = self._client.request((keys, values, kinds, conditions, ttls_ms, request.ids))
-        return [Ask(request, message)]
+        ids = self._client.begin(len(rows), wall_ms, queue is self._corrected)
+        message = self._client.request((keys, values, kinds, conditions, ttls_ms, ids))
+        return [Request(queue, batch, message)]
 
-    def _on_results(self, request: Batch[Row], reply: ExactDone) -> None:
+    def _on_results(self, request: Request, reply: ExactDone) -> None:
         queue, limits, wall_ms = request.queue, self._limits, self._wall_ms
         results = zip(
-            request.rows, reply.outcomes, reply.versions, reply.values, reply.left_ms, strict=True
+            request.batch.rows,
+            reply.outcomes,
+            reply.versions,
+            reply.values,
+            reply.left_ms,
+            strict=True,
         )
-        failed = {request.rows[failure.index] for failure in reply.failures}
+        failed = {request.batch.rows[failure.index] for failure in reply.failures}
         for row, outcome, version, value, left_ms in results:
             if failed and row in failed:
                 continue

@@ -6,9 +6,6 @@ import pytest
 
 from dynamo_ray.core.client import exact
 from dynamo_ray.core.client.exact import (
-    MAX_KEYS,
-    BatchPolicy,
-    BatchQueue,
     ExactClient,
     ExactWrite,
     read_request,
@@ -18,7 +15,6 @@ from dynamo_ray.core.exact.content import ENTRY, Content, ExactOperation, apply,
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
-from dynamo_ray.core.settings import Limits
 
 ME, NOW, HOUR = b"12345", 1_800_000_000_000, 3_600_000
 ADD = ExactWrite(b"n", b"1", Kind.ADD)
@@ -163,20 +159,3 @@ def test_requests_have_their_fields_in_wire_order() -> None:
         client = ExactClient(ME, reports_ended=reports_ended)
         *columns, _, settled, _ = to_fields(client.start([ExactWrite(b"k", b"v", 1, 7, 9)], NOW))
         assert ([*zip(*columns, strict=True)], settled) == ([(b"k", 1, b"v", 7, 9)], settled_ms)
-
-
-def test_batches_are_limited_by_their_keys_and_their_bytes() -> None:
-    limits = Limits()
-    queue = BatchQueue(BatchPolicy(10**6, 4, 2, 1.0), limits, lambda value: value)
-    queue.rows += [b""] * MAX_KEYS + [bytes(limits.batch_bytes // 2)] * 3
-    assert [len(queue.take()) for _ in range(4)] == [MAX_KEYS, 2, 1, 0]
-
-
-def test_client_slows_and_then_stops_sending_as_more_batches_are_in_flight() -> None:
-    queue, times = BatchQueue(BatchPolicy(10**6, 3, 2, 1.0), Limits()), []
-    for now in (5.0, 5.5, 6.0):
-        batch = queue.on_sent([b"k"], now)
-        times.append(queue.opens_at)
-    assert times == [0.0, 6.0, None]
-    queue.on_reply(batch, Refused(Code.OVERLOADED, ""), 6.1)
-    assert queue.is_open(6.1)

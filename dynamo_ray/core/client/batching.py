@@ -1,0 +1,82 @@
+"""The queue in which the Python client, the Redis server and `first_seen` batch operations."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic, NamedTuple, TypeVar
+
+R = TypeVar("R")
+
+
+class BatchPolicy(NamedTuple):
+    """The rules for when a BatchQueue sends its next request.
+
+    Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
+    in flight. A request stops counting after `fresh_s`, so that a hung node delays no other keys.
+
+    A caller that gets a reply often sends another operation at once. To batch these, the queue
+    waits for one new operation per answered one, if the batch size would then be in `gathered`.
+    The wait is limited to `gather_share` times the last request's duration, and to `max_gather_s`.
+    """
+
+    max_in_flight: float = math.inf
+    max_fresh: int = 1
+    fresh_s: float = 0.0
+    gathered: range = range(0)
+    gather_share: float = 0.0
+    max_gather_s: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class SentBatch(Generic[R]):
+    rows: list[R]
+    sent_at: float
+
+
+class BatchQueue(Generic[R]):
+    """A queue of operations (`rows`) to send in batches. `size_of` measures one operation."""
+
+    def __init__(self, policy: BatchPolicy, size_of: Callable[[R], int] | None = None) -> None:
+        self.rows: deque[R] = deque()
+        self.in_flight: dict[SentBatch[R], None] = {}  # oldest first
+        self._policy, self._size_of = policy, size_of
+        self._gather_until, self._expected_rows = 0.0, 0
+
+    @property
+    def opens_at(self) -> float:
+        """The earliest time to send the next batch, or infinity until a request is answered."""
+        policy = self._policy
+        if len(self.in_flight) >= policy.max_in_flight:
+            return math.inf
+        if policy.fresh_s and len(self.in_flight) >= policy.max_fresh:
+            return list(self.in_flight)[-policy.max_fresh].sent_at + policy.fresh_s
+        return self._gather_until if len(self.rows) < self._expected_rows else 0.0
+
+    def take(self, max_rows: int, max_size: float = math.inf) -> list[R]:
+        """Remove and return the oldest operations that fit into one request: at least one."""
+        count = min(max_rows, len(self.rows))
+        if self._size_of is None:
+            return [self.rows.popleft() for _ in range(count)]
+        rows, size = list[R](), 0
+        while len(rows) < count:
+            size += self._size_of(self.rows[0])
+            if rows and size > max_size:
+                break
+            rows.append(self.rows.popleft())
+        return rows
+
+    def on_sent(self, rows: list[R], now: float) -> SentBatch[R]:
+        batch = SentBatch(rows, now)
+        self.in_flight[batch], self._expected_rows = None, 0
+        return batch
+
+    def on_reply(self, batch: SentBatch[R], now: float) -> None:
+        del self.in_flight[batch]
+        policy = self._policy
+        expected = min(len(batch.rows) + len(self.rows), policy.gathered.stop - 1)
+        if expected in policy.gathered:
+            wait_s = min(policy.max_gather_s, policy.gather_share * (now - batch.sent_at))
+            self._gather_until, self._expected_rows = now + wait_s, expected
