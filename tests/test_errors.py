@@ -110,7 +110,7 @@ def test_condition_error_shows_current_value_and_version() -> None:
     assert str(errors.ConditionFailedError(2, None, 0, b"\xff")).startswith("b'\\xff' exists")
 
 
-def test_addition_error_distinguishes_overflow_from_text() -> None:
+def test_increment_error_distinguishes_overflow_from_a_non_numeric_value() -> None:
     too_long = str(errors.NotANumberError(7, b"9223372036854775797", "visits"))
     assert too_long.startswith("'visits' holds 9223372036854775797, and the sum would not fit")
     assert str(errors.NotANumberError(7, b"12 apples")).startswith("the key holds no number: b'12")

@@ -12,7 +12,7 @@ STALE = "Ray's machines are not being checked, so no node is added or replaced; 
 
 @dataclass(frozen=True, slots=True)
 class FollowingStatus:
-    """The status of automatic node changes as Ray's machines come and go (`--follow-machines`).
+    """The status of `--follow-machines`, which adapts the nodes as machines join or leave Ray.
 
     `replace_after_s` is the wait before a lost machine is replaced (0: option off). `done` lists
     recent changes as (Unix time, text). `waiting` describes the ongoing or postponed changes.

@@ -150,7 +150,7 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """Return a warning if a new node relieves only its own zone while others are smaller, or ""."""
+    """Return advice to grow the smaller zones if a new node offloads only its own zone, or ""."""
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}
     if change.dead or len(zones) != 1 or {old[move.source].zone for move in change.moves} != zones:

@@ -192,7 +192,7 @@ def connected_worker() -> object:
 
 @_falls_back(frozenset())
 def pids_in_log_names(worker: Any) -> Collection[str]:
-    """Return the process ids in the names of the log files of Ray's internal Worker `worker`."""
+    """Return a Ray worker's process ids, parsed from the names of its log files."""
     folder, id_ = Path(worker.node.get_logs_dir_path()), worker.worker_id.hex()
     return {log.name.rpartition("_")[2].partition(".")[0] for log in folder.glob(f"*-{id_}_*")}
 

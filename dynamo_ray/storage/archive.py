@@ -1,11 +1,11 @@
 """Reads and writes backups. A backup is one Arrow file per non-empty partition, plus a manifest.
 
     carts-20261018T093000Z/p00012.arrow        the ordinary keys of partition 12 and their states
-    carts-20261018T093000Z/exact-p00012.arrow  the exact keys of partition 12, if it has any
+    carts-20261018T093000Z/exact-p00012.arrow  the linearizable keys of partition 12, if it has any
     carts-20261018T093000Z/MANIFEST            the source cluster and the checksum of each file
 
 The manifest is written last, so a backup without one is unfinished and is never used. Hints are not
-backed up. Releases that predate exact keys ignore the `exact-` files.
+backed up. Releases that predate linearizable keys ignore the `exact-` files.
 """
 
 from __future__ import annotations
@@ -278,10 +278,7 @@ def _read(
 
 
 def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, str]]:
-    """Check each file of a backup, and yield (path, manifest entry, error message) for each.
-
-    The error message is empty if the file is intact.
-    """
+    """Check each file of a backup, and yield (path, manifest entry, error message or "")."""
     for files, path_of, read in (
         (backup.files, backup.path, read_file),
         (backup.exact_files, backup.exact_path, read_exact_file),

@@ -89,10 +89,7 @@ class StateLoader:
         return replayed
 
     def load_columns(self, partition: int, columns: Columns) -> bool:
-        """Load a partition's snapshot records in bulk, and return whether that was possible.
-
-        If this returns False, nothing was loaded, and the caller must apply the records one by one.
-        """
+        """Load a partition's snapshot records in bulk, or else load nothing and return False."""
         if None in columns.states or any(columns.hints):
             return False
         states = new_map()
@@ -122,9 +119,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Finish `scan_covered`: pass each key's last scanned state to `on_replaced` if outdated.
+        """Report the remaining overwritten states from the log scan to `on_replaced`.
 
-        The node needs overwritten states to recognise retried puts. Call once, after log replay.
+        The node needs them to recognise retried puts. Call once, after `scan_covered` and replay.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

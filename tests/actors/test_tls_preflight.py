@@ -43,7 +43,7 @@ def test_certificate_check_in_new_process_reports_problem(
     assert words in result["problem"]
 
 
-def test_encryption_by_secret_needs_no_files() -> None:
+def test_tls_with_a_pre_shared_key_needs_no_certificate_files() -> None:
     problem = tried(SECRET, HERE, {"east": ""})["problem"]
     assert problem == "" if HAS_TLS_PSK else "needs Python 3.13" in problem
 

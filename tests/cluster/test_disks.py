@@ -154,7 +154,7 @@ def test_start_labels_only_the_disks_it_uses_and_removes_the_labels_on_failure(
     assert not hosts.files() and not any(hosts.folder.glob("*"))
 
 
-def test_writing_disk_name_files_is_rolled_back_if_another_process_wrote_one_first(
+def test_labelling_disks_is_rolled_back_if_another_process_labelled_one_first(
     hosts: Hosts,
 ) -> None:
     planned = placement.spread_machines(str(hosts.folder))

@@ -60,7 +60,9 @@ def test_discard_of_an_absent_item_succeeds_even_if_the_compacted_set_is_too_lar
 
 
 @on_cluster(value_bytes=1000, sibling_bytes=1000)
-async def test_addition_compacts_siblings_if_their_metadata_exceeds_the_size_limit(cluster, client):
+async def test_set_add_succeeds_even_if_sibling_metadata_has_filled_the_key_to_its_size_limit(
+    cluster, client
+):
     """The limit also counts the clock, the headers and hidden duplicates, which no read shows."""
     with pytest.raises(TooManySiblingsError):
         for _ in range(100):

@@ -100,7 +100,7 @@ def play(seed: int, cluster: Cluster, faults: float) -> None:
 
 
 @pytest.mark.parametrize("faults", [0, 0.05, 0.2])
-def test_coordinator_forwards_exact_writes_alike_in_c_and_python(
+def test_coordinator_forwards_linearizable_writes_alike_in_c_and_python(
     clock: Clock, faults: float
 ) -> None:
     async def scenario() -> None:
@@ -140,7 +140,9 @@ def test_coordinator_forwards_exact_writes_alike_in_c_and_python(
         {"settled_ms": 2**63},
     ],
 )
-def test_invalid_exact_write_reaches_no_owner(clock: Clock, fields: dict[str, Any]) -> None:
+def test_invalid_linearizable_write_is_refused_before_it_reaches_a_replica(
+    clock: Clock, fields: dict[str, Any]
+) -> None:
     async def scenario() -> None:
         cluster = cluster_of(clock)
         cluster.ask_by_wire([(0, replace(PUT, **fields))])
@@ -149,7 +151,9 @@ def test_invalid_exact_write_reaches_no_owner(clock: Clock, fields: dict[str, An
     asyncio.run(scenario())
 
 
-def test_exact_writes_take_the_slow_path_while_a_node_runs_an_older_release(clock: Clock) -> None:
+def test_linearizable_writes_take_the_slow_path_while_a_node_runs_an_older_release(
+    clock: Clock,
+) -> None:
     async def scenario() -> None:
         cluster = cluster_of(clock)
         cluster.server.has_more_exact = False
@@ -159,7 +163,9 @@ def test_exact_writes_take_the_slow_path_while_a_node_runs_an_older_release(cloc
     asyncio.run(scenario())
 
 
-def test_write_stays_unknown_if_the_routing_changes_before_its_handover(clock: Clock) -> None:
+def test_unanswered_write_reports_an_unknown_outcome_even_if_the_fast_path_is_reset(
+    clock: Clock,
+) -> None:
     async def scenario() -> None:
         cluster = cluster_of(clock)
         cluster.ask_by_wire([(0, PUT)])
@@ -173,7 +179,7 @@ def test_write_stays_unknown_if_the_routing_changes_before_its_handover(clock: C
     asyncio.run(scenario())
 
 
-def test_values_of_failed_conditions_are_dropped_if_they_exceed_the_batch_limit(
+def test_reply_to_a_failed_conditional_write_omits_the_current_value_if_it_is_too_large(
     clock: Clock,
 ) -> None:
     async def scenario() -> None:

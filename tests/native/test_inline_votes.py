@@ -255,7 +255,9 @@ def test_failed_fsync_ends_the_process_and_is_remembered(tmp_path, monkeypatch, 
     run_for_real(scenario())
 
 
-def test_error_before_an_append_ends_the_process(tmp_path, monkeypatch):
+def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(
+    tmp_path, monkeypatch
+):
     """Otherwise the next fsync would acknowledge the votes that were never written."""
 
     async def scenario():
@@ -267,7 +269,9 @@ def test_error_before_an_append_ends_the_process(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("code", [Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST])
-def test_wrong_epoch_closed_partition_deadline_and_unknown_level_are_refused(tmp_path, code):
+def test_request_is_refused_for_a_wrong_ring_moving_partition_past_deadline_or_invalid_option(
+    tmp_path, code
+):
     async def scenario():
         async with owners(tmp_path) as (one,):
             messages, header = [put(b"key"), one.accept(b"key")], {}
@@ -298,7 +302,9 @@ def test_refusal_does_not_count_as_a_vote(tmp_path):
 
 
 @pytest.mark.parametrize("end", ["time-out", "lost connection", "malformed reply"])
-def test_accept_that_c_code_sent_ends_with_an_unknown_outcome(tmp_path, monkeypatch, end):
+def test_paxos_accept_sent_from_c_has_an_unknown_outcome_if_no_valid_reply_arrives(
+    tmp_path, monkeypatch, end
+):
     async def scenario():
         async with owners(tmp_path, 3) as (one, _, silent):
             asked, connection = [], one.server.peers[silent.server.me].connection
@@ -321,7 +327,7 @@ def test_accept_that_c_code_sent_ends_with_an_unknown_outcome(tmp_path, monkeypa
     run(scenario())
 
 
-def test_watcher_is_notified_of_a_vote_without_waiting_for_a_tick(tmp_path):
+def test_watcher_of_a_key_is_notified_as_soon_as_the_node_accepts_a_write(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):
             thread = one.control_thread()
@@ -349,7 +355,7 @@ def test_expired_keys_are_removed_while_c_code_handles_the_fsyncs(tmp_path, monk
     run(scenario())
 
 
-def test_votes_survive_new_segments_and_snapshots_under_load(tmp_path):
+def test_paxos_state_survives_log_rotation_and_snapshots_under_load(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):
             one.log._segment_bytes, rng = 4096, random.Random(1)
@@ -374,7 +380,7 @@ def test_votes_survive_new_segments_and_snapshots_under_load(tmp_path):
 
 
 @pytest.mark.parametrize("reason", ["full segment", "snapshot"])
-def test_queued_vote_waits_for_the_new_segment(tmp_path, reason):
+def test_paxos_vote_queued_during_log_rotation_is_written_to_the_new_log_file(tmp_path, reason):
     async def scenario():
         async with owners(tmp_path) as (one,):
             thread, file = one.control_thread(), one.file
@@ -416,7 +422,7 @@ def test_graceful_stop_waits_for_the_running_append_and_ends_the_thread(tmp_path
     run_for_real(scenario())
 
 
-def test_served_rounds_leave_no_references_behind(tmp_path):
+def test_paxos_rounds_in_c_leak_no_python_references(tmp_path):
     async def scenario():
         async with owners(tmp_path, 2) as (one, other):
             shared = ALL_ACCEPTED, one.store.unwritten, one.store._appends._thread, other.server.me
@@ -432,7 +438,7 @@ def test_served_rounds_leave_no_references_behind(tmp_path):
 
 
 @pytest.mark.extended
-def test_c_code_passes_on_a_damaged_request_only_if_python_does(tmp_path):
+def test_c_and_python_accept_and_reject_the_same_corrupted_requests(tmp_path):
     async def passed_on(one, payload, lend):
         seen = []
         one.exact.on_operate = one.exact.proposer.on_accept = lambda _, m, *__: seen.append(m) or []

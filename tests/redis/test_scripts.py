@@ -149,7 +149,9 @@ def test_error_of_a_script_killed_from_outside_names_the_signal(evaluate, monkey
 
 
 @pytest.mark.extended
-def test_scripts_keep_running_the_loaded_release_when_another_is_installed(evaluate, monkeypatch):
+def test_installing_another_release_does_not_affect_lua_workers_that_are_already_running(
+    evaluate, monkeypatch
+):
     assert evaluate("return 1") == 1
     monkeypatch.setattr(workers, "installed_code", lambda: "another")
     assert str(evaluate("return ('x'):rep(2^20):match(('x?'):rep(2^20))")).startswith(

@@ -88,7 +88,9 @@ class LoggedReplica:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_restart_restores_states_and_put_ids_from_deltas(seed: int) -> None:
+def test_restart_recovers_values_and_deduplication_ids_from_incremental_log_records(
+    seed: int,
+) -> None:
     node, cuts = LoggedReplica(seed), seed % 2
     node.snapshot()  # so that some keys are created during a snapshot
     for turn in range(40):

@@ -51,7 +51,9 @@ def test_log_positions_rise_by_one_and_survive_a_restart() -> None:
     assert store.position == 3 and store.append([record(3)]) == 4
 
 
-def test_a_large_group_becomes_several_frames_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_batch_of_records_is_split_into_frames_but_appended_in_one_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(logs, "PAYLOAD_BYTES_MAX", 1000)
     monkeypatch.setattr(logs, "PACKED_BYTES_MAX", 1000)
     records = [record(n, size=n) for n in range(100)]
@@ -364,7 +366,7 @@ def test_log_bytes_equals_the_size_of_the_segments_on_disk() -> None:
     assert started(disk, segment_bytes=600).log_bytes == on_disk()
 
 
-def test_release_log_deletes_all_segments_covered_by_a_snapshot() -> None:
+def test_freeing_log_space_deletes_all_segments_covered_by_a_snapshot() -> None:
     """Even the newest segment is deleted, because on a full disk no append would start another."""
     disk = MemoryDisk()
     store = started(disk)
@@ -382,7 +384,7 @@ def test_release_log_deletes_all_segments_covered_by_a_snapshot() -> None:
     assert held(found) == replayed(record(n) for n in range(6)) and found.complete
 
 
-def test_release_log_keeps_records_appended_after_the_snapshot() -> None:
+def test_freeing_log_space_keeps_records_appended_after_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=600)
     store.append([record(0)])

@@ -103,7 +103,7 @@ def siblings(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_example_raises_no_conflict_error_if_every_put_leaves_a_sibling(
+def test_introductory_examples_run_even_if_every_put_creates_a_sibling(
     name: str, siblings: list[Any]
 ) -> None:
     with namespace() as known:

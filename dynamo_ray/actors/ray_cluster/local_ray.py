@@ -77,10 +77,7 @@ def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
 
 @_with_retry
 def start_here(options: Mapping[str, Any] = QUIET) -> None:
-    """Start a local Ray cluster that lasts until this process exits, and connect to it.
-
-    `options` are those of `ray.init`.
-    """
+    """Start and connect to a local Ray that ends with this process. `options` go to `ray.init`."""
     for name, value in RAY_SETTINGS.items():
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import

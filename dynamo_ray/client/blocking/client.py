@@ -82,7 +82,7 @@ class _InnerClient:
         return self.background.run(work, self)
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Wait up to `limit_s` seconds for the client to connect; return `operation(client)`."""
+        """Connect if necessary, waiting at most `limit_s` seconds, and then run `operation`."""
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:

@@ -188,7 +188,7 @@ class LockDriver:
             waiting.cancel()
 
     async def _sleep(self, most_s: float | None, *tasks: asyncio.Task[Any]) -> None:
-        """Sleep until woken to recheck the lock, one of `tasks` ends, or `most_s` seconds pass."""
+        """Wait up to `most_s` seconds for a wake-up signal or for any of `tasks` to finish."""
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sleepers[woken] = None
         limit_s = None if most_s is None else max(MIN_TIMER_S, min(most_s, CLOCK_CHECK_S))

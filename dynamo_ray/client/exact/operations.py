@@ -1,4 +1,4 @@
-"""Build requests and parse replies for operations on exact keys."""
+"""Builds the requests and parses the replies of a client's linearizable operations."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class OpenIds:
 
 
 class ExactWrites(OperationKind):
-    """Sends linearizable writes, each a tuple of ExactWrite's fields and a deduplication id."""
+    """Sends batches of linearizable writes, each with an id that makes it safe to retry."""
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT

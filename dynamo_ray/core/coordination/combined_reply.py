@@ -33,10 +33,7 @@ class CombinedReply:
         self._open += len(parts) - 1
 
     def on_end(self, part: Part, result: CallResult) -> CallResult | None:
-        """Record the reply or failure of one part of a message that was split across nodes.
-
-        Returns the combined result once all parts have finished, and None before that.
-        """
+        """Record one node's result for a split message. Return the combined result, if complete."""
         self._results.append((part, result))
         self._open -= 1
         assert self._open >= 0

@@ -52,7 +52,7 @@ class ConcurrencyLimit:
 
     @property
     def inline_keys(self) -> int:
-        """The most keys of small requests that the coordinator's C code may have in flight.
+        """The limit on keys in flight in the coordinator's C fast path for small requests.
 
         The limit grows with the round-trip time to the storage nodes, to keep distant nodes busy.
         """

@@ -1,4 +1,4 @@
-"""The rules of garbage collection (gc.py) for each exact key, applied to whole batches of keys.
+"""Decides which linearizable keys the garbage collector (gc.py) may expire or remove, and when.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -54,10 +54,10 @@ class GarbageRules:
     def examine(
         self, acceptor: Acceptor, places: Iterable[KeyRef], now_ms: int, old_before_ms: int
     ) -> list[Finding]:
-        """Return the keys that are or will be garbage, and stop timing those without a lifetime.
+        """Return the keys to garbage-collect, each with its delay. Stop unneeded TTL timers.
 
-        A tombstone is due once its last write was before the wall time `old_before_ms`. On a
-        busy node, a short expired value waits for that too.
+        A tombstone is due if written before the wall time `old_before_ms`. To save work, a busy
+        node also postpones collecting small expired values until they are that old.
         """
         maps, timers, found = acceptor.registers.maps, acceptor.ttl_started_at, list[Finding]()
         for partition, key in places:
@@ -83,9 +83,10 @@ class GarbageRules:
     def expire(
         self, acceptor: Acceptor, places: Sequence[KeyRef], conditional: bytes, now_ms: int
     ) -> list[Item]:
-        """Propose tombstones for the values whose whole lifetime this node has timed itself.
+        """Return Paxos proposals that replace expired values with tombstones.
 
-        `acceptor` promises their conditional ballots (bulk_rules.py), which end in `conditional`.
+        A value counts as expired only if its whole TTL has passed on this node's own timer. The
+        proposals skip the prepare phase (bulk_rules.py); `conditional` is their ballots' suffix.
         """
         items: list[Item] = []
         for place in places:
@@ -99,7 +100,7 @@ class GarbageRules:
         return items
 
     def removable(self, acceptor: Acceptor, message: Forget) -> list[Removable]:
-        """Return the message's keys that have no value and still have the given accepted ballot."""
+        """Return the keys in a removal request that have no value and were not written since."""
         found: list[Removable] = []
         rows = zip(message.partitions, message.keys, message.ballots, strict=True)
         for partition, key, ballot in rows:

@@ -1,8 +1,8 @@
-"""A storage node's state machine for exact keys, which dispatches events to its components.
+"""A storage node's Paxos state machine for linearizable keys. It passes events to its components.
 
-`Proposer` runs clients' operations, `Acceptor` votes, and `VoteRecovery` recovers lost votes.
+`Proposer` runs clients' operations, `Acceptor` votes, and `VoteRecovery` rebuilds lost Paxos state.
 `GarbageCollector` finds expired values and old tombstones, and `Remover` removes them. `Compactor`
-removes tombstones while an owner is down.
+removes tombstones while a replica is down.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ class ExactOwner:
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
     ) -> list[PersistVotes]:
-        """Determine at startup in which partitions the node may vote. Return the records to log.
+        """Decide at startup for which partitions to be a Paxos acceptor. Return records to log.
 
-        `unsure` lists the partitions in which the node may have lost votes. `is_new` is True if the
-        node has never voted, and so has no votes to recover.
+        `unsure` lists the partitions whose Paxos state the node may have lost. `is_new` is True if
+        the node has never been an acceptor, and so has no state to recover.
         """
         out = self.acceptor.stop_voting(unsure)
         self._placement = placement
@@ -117,10 +117,9 @@ class ExactOwner:
         now_ms: int,
         no_room: Refused | None = None,
     ) -> list[Effect]:
-        """Handle a request about exact keys from the address `to`. Return the I/O to perform.
+        """Handle a request about linearizable keys from the sender `to`. Return the I/O to do.
 
-        If the node is out of memory or disk space, the caller passes `no_room`: the error with
-        which to refuse writes that would enlarge a value.
+        If memory or disk is full, `no_room` is the error for writes that would enlarge a value.
         """
         if isinstance(message, FetchExact):
             return [*self.acceptor.on_fetch(to, message, now_ms, self._batch_bytes)]
@@ -145,7 +144,7 @@ class ExactOwner:
         now_ms: int,
         no_room: Refused | None = None,
     ) -> list[Effect]:
-        """Begin clients' operations. The effects include this node's messages to itself."""
+        """Start linearizable operations. The caller must deliver any messages to this node."""
         if self.proposer.in_flight >= self._max_in_flight:
             return [Reply(to, TOO_MANY_OPERATIONS)]
         self._gc.on_operations(len(message.keys))
@@ -181,7 +180,7 @@ class ExactOwner:
     def on_accepted(
         self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
-        """Count a reply to an Accept. The effects include this node's messages to itself."""
+        """Handle a reply to a Paxos Accept. The caller must deliver any messages to this node."""
         if self._remover.has_sent(request):
             self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
             return self._remover.on_accepted(node, request, reply)

@@ -83,9 +83,9 @@ def on_transfer_registers(
     generation: int,
     copies: int,
 ) -> list[Effect]:
-    """Store a page of Paxos state at a replica's new node, and reply to `to` after the fsync.
+    """Store a batch of Paxos state for a replica moving to this node; reply after the fsync.
 
-    `slot` is the replica that moves, `generation` its new ownership counter, and `copies` is N.
+    `slot` identifies the replica, `generation` is its new ownership version, and `copies` is N.
     """
     partition = page.partition
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))

@@ -1,7 +1,7 @@
-"""Finds the partitions whose copies are spread less widely than the cluster allows.
+"""Finds the partitions whose replicas needlessly share a zone or a machine.
 
-The planner (claim.py, rebalance.py) puts a partition's N copies in N zones and on N machines, or in
-all there are. Only nodes with a weight above 0 count, because it gives the others no slots.
+A partition's N replicas should span N zones and N machines, or as many as exist (claim.py,
+rebalance.py). Nodes with weight 0 are not counted, because they are assigned no replicas.
 """
 
 from __future__ import annotations

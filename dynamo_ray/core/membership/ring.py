@@ -1,8 +1,8 @@
 """The ring, which maps each key to the nodes that own it (Dynamo §4.2, §6.2).
 
 The circle of 128-bit MD5 values is divided into Q equal partitions (the paper's strategy 3). Each
-partition has N owners, which span as many zones and machines as possible. As far as that allows,
-each node gets slots in proportion to its weight.
+partition has N owners, which span as many zones and machines as possible. Within that constraint,
+each node gets partition replicas (*slots*) in proportion to its weight.
 """
 
 # Partitions with the same owners share a preference list, whose index is their *route key*.

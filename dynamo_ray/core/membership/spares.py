@@ -1,10 +1,8 @@
-"""The part of a preference list that follows the owners: the fallback nodes (stand-ins).
+"""Orders the fallback nodes that follow a partition's owners in its preference list.
 
-They follow clockwise by id from the first owner, interleaved by zone and, within a zone, by
-machine. This order depends only on the owners and the members, so moves in other partitions do not
-change it, and the partitions of a failed node get different stand-ins.
-
-Nodes are yielded on demand, because a request needs only the first few of them.
+The order is clockwise by id from the first owner, alternating among zones and, within a zone, among
+machines. Moves in other partitions do not change it, and the partitions of a failed node get
+different fallbacks. Nodes are yielded lazily, because a request needs only the first few.
 """
 
 from __future__ import annotations

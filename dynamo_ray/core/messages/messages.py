@@ -161,7 +161,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """An error reply to each of the requests with ids `calls`, after their log append failed."""
+    """The error reply for several requests (with ids `calls`) whose writes could not be logged."""
 
     calls: Sequence[int]
     refused: Refused

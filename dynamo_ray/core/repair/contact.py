@@ -32,7 +32,7 @@ class Contact:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return a gossip effect for each reconnected owner, so that hinted handoff can resume."""
+        """Request gossip with the `owners` that are reachable again, to resume hinted handoff."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

@@ -196,7 +196,7 @@ class Replica:
         self.queue.on_persisted(position)
 
     def on_append_failed(self, appended: int = 0) -> list[Effect]:
-        """Roll back all changes after log position `appended` and request a new incarnation."""
+        """Undo all changes after log position `appended`, and request a fresh version-id space."""
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
             self._on_changed(changes.partitions, changes.keys)
         self.dots.end()
@@ -230,7 +230,7 @@ class Replica:
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
         """Delete this node's copy of a key, and add the deletion to `changes` for the log.
 
-        `owners` has the ids of the nodes for which the key had handoff hints, for a rollback.
+        If logging fails, the rollback restores the key's handoff hints for the nodes in `owners`.
         """
         assert not self.hints.of(key), "a copy stays until its hints are delivered"
         state = self.maps[partition][key]

@@ -1,1 +1,1 @@
-"""The simulator's clients and checkers for shared values."""
+"""The simulator's clients and checkers for CRDTs (shared sets, dicts and flags)."""

@@ -42,7 +42,7 @@ Draw = Callable[[Worker, SharedCall], Action]
 
 
 class RecordingClient(AsyncClient):
-    """A copy of a worker's client that records the gets and puts of one call, or of its batch."""
+    """A simulated client that records the gets and puts made by CRDT calls, for the checkers."""
 
     def __init__(self, client: AsyncClient, worker: Worker, call: SharedCall) -> None:
         self.__dict__.update(client.__dict__)
@@ -50,7 +50,7 @@ class RecordingClient(AsyncClient):
         self.begin([call])
 
     def begin(self, batch: Sequence[SharedCall]) -> None:
-        """Attribute the next gets and puts to the calls in `batch`, given in invocation order."""
+        """Record later gets and puts as made for `batch`, a list of CRDT calls, oldest first."""
         self._batch, self._is_reserved = tuple(batch), False
         for call in batch:
             call.read, call.batch = None, self._batch
@@ -108,7 +108,7 @@ class RecordingQueue(ChangeQueue):
 
 
 def _is_reservation(write: Write) -> bool:
-    """Return whether the put only reserves entry ids or announces a compaction."""
+    """Return whether a CRDT put has no items, as when it reserves ids or announces a compaction."""
     return write.value is not None and write.value[BODY_AT:] in (b"", b"\xdc\x00\x00")
 
 
@@ -132,7 +132,7 @@ class SharedWorkload:
             worker.start(self._run(worker))
 
     def final_check(self) -> None:
-        """Check that each value can be read, added to and removed from once the faults ended."""
+        """Check that every CRDT accepts reads, additions and removals after the faults end."""
         if not self.clients:
             return
         worker = Worker(self._cluster, "shared reader")

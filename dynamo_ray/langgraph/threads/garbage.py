@@ -1,8 +1,8 @@
-"""Pure functions that decide which entries and keys of a thread are no longer needed.
+"""Pure functions that decide which stored data of a LangGraph thread can be deleted.
 
-The functions for keys need a head record read *after* the keys were listed. A key is written only
-while the head holds the key's prefix (area) and writer epoch, and neither is ever reused. So a key
-that is garbage by that head can never be referenced again, and no decision depends on a clock.
+Callers must list the thread's keys first, and read its root record (`head`) *afterwards*. A key is
+written only while that record names the key's prefix and writer, and neither is ever reused. So a
+key that is found to be unused stays unused, and no decision depends on a clock.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from dynamo_ray.langgraph.threads.records import (
 def unreferenced_keys(
     listed: Iterable[bytes], head: Head, entries: Iterable[Entry], keys: ThreadKeys
 ) -> list[bytes]:
-    """Return the `listed` keys that neither the thread's whole log nor a current writer needs."""
+    """Return the `listed` keys of a LangGraph thread that are unused and safe to delete.
+
+    `entries` must be the thread's whole history. Keys that a run may still commit are kept.
+    """
     areas = {head.value_area, head.page_area, head.staging_area}
     referenced = {(one.epoch, one.number) for entry in entries for one in large_values(entry)}
     next_value = head.epoch, head.value_count  # the current run may be writing this and later ones
@@ -40,7 +43,7 @@ def unreferenced_keys(
 
 
 def abandoned_pieces(pieces: Iterable[bytes], head: Head) -> list[bytes]:
-    """Return the chunks of large values that ended runs wrote but never committed."""
+    """Return the keys of uncommitted value chunks left behind by graph runs that have ended."""
     committed = dict(head.ended)
 
     def is_abandoned(key: bytes) -> bool:
@@ -51,7 +54,7 @@ def abandoned_pieces(pieces: Iterable[bytes], head: Head) -> list[bytes]:
 
 
 def latest_only(entries: Sequence[Entry]) -> list[Entry]:
-    """Return the entries that remain if each namespace keeps only its latest checkpoint."""
+    """Prune a LangGraph thread's history to the latest checkpoint of each namespace."""
     puts = {(one.namespace, one.id): one for one in entries if isinstance(one, CheckpointEntry)}
     visible = [one for one in puts.values() if not one.is_hidden]
     visible.sort(key=lambda one: one.number)

@@ -11,10 +11,11 @@ FIRST_KEYS, GROWTH = 32, 8
 
 
 class PageListing:
-    """A cursor over the keys of pages (batches of old checkpoints) in one namespace, or in all.
+    """A cursor for listing the keys that store a LangGraph thread's old checkpoints in batches.
 
-    The caller lists up to `limit` keys that have `prefix` and follow `after`, and calls `add`.
-    `last` and `highest` are upper bounds of the log positions and checkpoint ids not yet listed.
+    To advance it, list up to `limit` keys that start with `prefix` and sort after `after`, and pass
+    them to `add`. Checkpoints not yet listed have log positions up to `last` and ids up to
+    `highest`. A `namespace` of None selects all checkpoint namespaces.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -35,7 +36,7 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Advance past the keys `listed`, and return the committed history pages among them."""
+        """Advance past the keys `listed`; return the committed checkpoint batches they name."""
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

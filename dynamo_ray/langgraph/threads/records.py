@@ -1,8 +1,9 @@
-"""The stored form of a thread: a log of entries, of which the newest are in the thread's head.
+"""The storage format of a LangGraph thread: a log of checkpoints and task writes.
 
-A thread changes only by a conditional write of its head. Older entries are in pages, and large
-values in pieces; both are immutable. Keep this module and docs/internals/formats.md in step: any
-change to the encoding needs a new FORMAT, and the earlier ones must stay readable.
+The newest entries are in a root record (the *head*), and every commit is a compare-and-set of it.
+Batches of older entries (*pages*) and chunks of large values (*pieces*) are immutable and have
+their own keys. Any change to the encoding needs a new FORMAT and an update of
+docs/internals/formats.md, and earlier formats must stay readable.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ ROOT = ""  # the namespace of the outermost graph
 
 
 class BlobRef(NamedTuple):
-    """A reference to a large value in separate keys, by its writer's epoch and a serial number."""
+    """A reference to a large value that is stored in chunks under separate keys.
+
+    `epoch` identifies the graph run that wrote the value, and `number` the value within that run.
+    """
 
     epoch: int
     number: int
@@ -28,7 +32,7 @@ class BlobRef(NamedTuple):
 
 
 class SplitValue(NamedTuple):
-    """A serialized list: `header`, `parts` and `tail`, joined. Checkpoints can share the parts."""
+    """A serialized list, split into chunks (`parts`) so that checkpoints can share equal ones."""
 
     header: bytes
     parts: tuple[bytes | BlobRef, ...]  # bytes only until they are committed
@@ -40,7 +44,7 @@ Body = bytes | BlobRef | SplitValue
 
 
 class CheckpointEntry(NamedTuple):
-    """A stored checkpoint. `channels` has its large channel values, and `body` the rest of it."""
+    """A stored LangGraph checkpoint. Large state values are in `channels`, the rest in `body`."""
 
     number: int  # the position in the thread's log, from 1
     namespace: str
@@ -125,7 +129,7 @@ def large_values(entry: Entry) -> list[BlobRef]:
 
 
 def references(bodies: Iterable[Body]) -> list[BlobRef]:
-    """Return the large values that must be fetched to read `bodies`."""
+    """Return all references to separately stored blobs in the serialized values `bodies`."""
     return [
         part
         for body in bodies
@@ -142,7 +146,7 @@ def length_of(body: Body) -> int:
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
-    """Return the entry with `change` applied to each serialized value or reference in it."""
+    """Copy a checkpoint or writes record, applying `change` to each value or blob reference."""
     if isinstance(entry, WritesEntry):
         return entry._replace(body=change(entry.body))
     channels = {name: change(body) for name, body in entry.channels.items()}

@@ -26,7 +26,7 @@ def constant(reply: Reply) -> Plan:
 
 
 def for_keys(steps: Sequence[Step], combine: Join) -> Plan:
-    """Return a multi-key command's plan: run `steps`, then `combine` their replies if none fail."""
+    """Plan a multi-key command: run one step per key, and `combine` the replies if all succeed."""
     if steps[0].writes and any(is_own(step.key) for step in steps):
         raise Refusal(PROTECTED)  # before any key is written
 

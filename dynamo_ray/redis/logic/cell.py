@@ -178,10 +178,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """If the key is unread and unchanged, raise NeedsRead with the atomic write `shortcut`.
+        """Avoid reading the key, by replacing the command with the atomic write `shortcut`.
 
-        The replicas can then run `shortcut` instead of the command, which saves a read. The Redis
-        reply is the new number for an ADD, and otherwise 1 if the write's condition held or else 0.
+        Raises NeedsRead(shortcut), unless the key was already read or changed. The Redis reply is
+        the new number for an ADD, and otherwise 1 if the write's condition held or else 0.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:

@@ -21,7 +21,7 @@ _NO_BUDGET = Budget(Budgets(lambda: 0.0, lambda _: None))  # the process has a t
 
 
 class ScriptCommands:
-    """Executes a Lua script's `redis.call`s, acting as a minimal Session for the commands."""
+    """Runs the Redis commands that a Lua script calls, standing in for a client's session."""
 
     def __init__(
         self, cell: Cell | None, may_write: bool, limits: Limits, wall_s: Callable[[], float]

@@ -44,7 +44,7 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Receive this node's own reply to a request to merge keys fetched from another replica.
+        """Continue the rebuild once the local node has merged or refused the fetched keys.
 
         This imitates `Connection.reply`: `call` is the partition, and `kind` the reply's type.
         """

@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
-def test_each_kind_of_client_passes_the_suite_for_exact_keys(
+def test_each_kind_of_client_passes_the_contract_tests_for_linearizable_keys(
     cluster: Threaded, kind: type[Made], clause: Clause
 ) -> None:
     async def scenario() -> None:

@@ -77,7 +77,7 @@ def test_quorum_read_waits_for_the_third_reply_if_the_first_two_differ(odd: Fetc
     assert outcome(odd, fetched(), fetched()) == to_client(versions=[5], values=[b"value"])
 
 
-def test_pending_quorum_read_falls_back_to_paxos_at_the_next_tick_only_if_replies_differ() -> None:
+def test_quorum_read_stops_waiting_and_falls_back_to_paxos_if_the_replies_so_far_differ() -> None:
     requests, _ = begin()
     requests.on_reply(1, fetched(), 0.05, WALL)
     assert requests.on_tick(0.06, WALL) == []

@@ -40,7 +40,7 @@ def test_message_to_a_former_owner_goes_to_the_node_that_replaced_it() -> None:
         assert reroute(now, BEFORE, B, message) == [Part(None, D, message, now.epoch_of(0))]
 
 
-def test_node_that_is_still_an_owner_is_asked_again() -> None:
+def test_request_is_retried_at_the_same_node_if_it_is_still_an_owner_after_a_ring_change() -> None:
     now = ring((A, D, C))
     assert reroute(now, BEFORE, A, mint(0)) == [Part(None, A, mint(0), now.epoch_of(0))]
 
@@ -65,7 +65,7 @@ def test_fallback_replica_that_became_an_owner_gets_no_hinted_write() -> None:
     assert reroute(ring((A, E, D)), BEFORE, D, merge(0, hint_for=B)) is None
 
 
-def test_fetch_from_a_fallback_replica_is_repeated_at_the_same_node() -> None:
+def test_read_from_a_fallback_replica_is_retried_at_the_same_node_after_a_ring_change() -> None:
     now = ring((A, E, C))
     assert reroute(now, BEFORE, D, fetch(0)) == [Part(None, D, fetch(0), now.epoch_of(0))]
 

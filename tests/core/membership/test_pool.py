@@ -137,7 +137,7 @@ def test_client_picks_a_coordinator_by_the_power_of_two_choices(count: int) -> N
         assert loads[one] < loads[other]
 
 
-def test_coordinator_with_most_outstanding_work_is_never_first() -> None:
+def test_busiest_coordinator_is_never_tried_first() -> None:
     turns = range(100)
     assert all(try_order([0, 0, 9, 0], turn)[0] != 2 for turn in turns)
 

@@ -82,7 +82,7 @@ def test_membership_record_overrides_the_zone_and_weight_in_the_cluster_config()
 # Ownership.
 
 
-def test_ownership_record_in_the_view_moves_only_its_replica_to_the_named_node() -> None:
+def test_ownership_change_of_one_replica_leaves_the_rest_of_the_ring_unchanged() -> None:
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(1, E)})))
     assert found.ring.slots[slot] == E
@@ -116,7 +116,7 @@ def test_only_replicas_of_a_removed_node_get_another_owner() -> None:
         assert after == (replacement if before == C else before)
 
 
-def test_replicas_of_removed_nodes_are_reassigned_alike_whatever_order_other_nodes_joined() -> None:
+def test_ring_after_node_removals_does_not_depend_on_the_order_of_earlier_joins() -> None:
     gone = View(removals={C: NOBODY, D: NOBODY})
     one = knowing(joined("e")).learn(joined("f")).learn(gone)
     other = knowing(joined("f")).learn(joined("e")).learn(gone)
@@ -164,7 +164,7 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
 # Transfer requests.
 
 
-def test_requested_transfer_is_assigned_only_to_the_current_owner_of_the_replica() -> None:
+def test_only_the_current_owner_of_a_replica_is_asked_to_transfer_it() -> None:
     slot = slot_of(A)
     transfer_request = TransferRequest(0, b"1", E)
     found = knowing(merge_views(joined(), View(transfer_requests={slot: transfer_request})))
@@ -186,7 +186,7 @@ def test_transfer_request_is_dropped_once_the_replica_has_another_owner() -> Non
     assert slot not in given_to_f.view.transfer_requests
 
 
-def test_transfer_request_that_overtakes_an_ownership_change_is_kept_but_not_started() -> None:
+def test_transfer_request_waits_if_it_depends_on_an_ownership_change_not_yet_received() -> None:
     slot = slot_of(A)
     early = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(1, b"1", E)}))
@@ -217,7 +217,7 @@ def test_transfer_request_for_a_nonexistent_replica_is_ignored() -> None:
     )
 
 
-def test_transfer_request_carries_the_replicas_current_generation() -> None:
+def test_transfer_request_records_the_current_ownership_version_of_the_replica() -> None:
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(4, B)})))
     view = found.with_transfer_requests([(slot, E)], b"stamp")

@@ -128,7 +128,7 @@ def test_partition_refuses_writes_in_the_last_step_of_a_transfer() -> None:
 
 
 @pytest.mark.parametrize("partition", [-1, 3, True, "0", None, [0]])
-def test_ring_epoch_check_ignores_a_request_with_an_invalid_partition_number(
+def test_invalid_partition_number_is_not_reported_as_a_ring_mismatch(
     partition: Any,
 ) -> None:
     assert check_epoch(RING, ALL, NONE, Compare(partition, b""), b"anything") is None

@@ -45,7 +45,7 @@ def reply_of(replies: list[Reply]) -> Copied:
     return message
 
 
-def test_page_is_sent_only_after_its_registers_are_fsynced() -> None:
+def test_linearizable_keys_are_sent_to_a_scan_only_after_they_are_fsynced() -> None:
     one = owner()
     record = one.registers.put([(0, b"k", HELD)])
     assert page(one, "caller", Copy(0, b"")) == []

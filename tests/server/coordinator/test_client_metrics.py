@@ -51,7 +51,7 @@ def counted(metrics: dict[str, Any]) -> dict[tuple[str, str], int]:
         (ClientRange(b"k", b"", 9), RangeDone([b"key"], b"key", True, 2, 1, 3), "failed"),
     ],
 )
-def test_metrics_have_an_outcome_per_key_and_a_get_never_counts_as_unknown(
+def test_metrics_count_one_outcome_per_key_and_only_writes_can_have_an_unknown_outcome(
     message: Any, reply: Any, outcomes: str
 ) -> None:
     assert " ".join(outcome for _, outcome in outcomes_of(message, reply)) == outcomes

@@ -172,7 +172,7 @@ def test_log_is_compacted_before_repeated_overwrites_fill_a_small_disk(
     run(scenario())
 
 
-def test_put_ids_are_read_back_unless_their_file_is_damaged(tmp_path: Path) -> None:
+def test_saved_deduplication_ids_are_loaded_unless_their_file_is_damaged(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     puts = {b"%016d" % i: b"%038d" % i for i in range(1000)}
     assert load_puts(disk) == {}

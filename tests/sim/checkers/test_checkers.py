@@ -301,7 +301,7 @@ def test_checker_reports_data_loss_if_a_write_survived_a_fault_but_vanished_late
     assert "nothing_lost" in complaints(changed)
 
 
-def test_checker_reports_data_loss_if_a_write_was_restored_after_a_fault_and_then_vanished(
+def test_checker_reports_the_loss_of_a_write_that_was_recovered_after_an_earlier_fault(
     sound: History,
 ) -> None:
     changed = copy.deepcopy(sound)
@@ -331,7 +331,7 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_checker_counts_a_garbage_collected_write_as_lost_only_if_its_overwrite_is_lost_too(
+def test_checker_does_not_count_a_purged_write_as_lost_while_a_newer_version_survives(
     collected, destroyed, left, lost
 ) -> None:
     def state(writers):
