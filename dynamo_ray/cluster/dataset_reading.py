@@ -97,10 +97,9 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return the cells of the Dataset's `value` column for `key`: normally one, for one row.
+    """Return the value for each Dataset row that `key` produces. Normally there is one row.
 
-    `shared` counts the siblings that are CRDTs. More than one means that merging them failed, so
-    each sibling gets its own row, unless `read_dataset` was called with siblings="list".
+    CRDT siblings that could not be merged (`shared` > 1) get a row each, unless siblings="list".
     """
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]

@@ -1,4 +1,4 @@
-"""Checks Python objects, and converts them to the items and fields of shared values."""
+"""Validates Python objects, and converts them for storage in CRDT sets and dicts."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def checked_name(name: Any) -> str:
 
 
 def checked_fields(given: Mapping[str, Any], max_bytes: int) -> dict[str, Field]:
-    """Pack the values to assign to a dict. Raises BadRequestError if one is invalid."""
+    """Serialise the values to store in a CRDT dict. Raises BadRequestError if one is invalid."""
     if (size := _least_size(given, max_bytes)) > max_bytes:
         error = ValueTooLargeError(max_bytes, size)
         error.args = (

@@ -1,10 +1,10 @@
-"""`drop_seen`: removes duplicates from a Ray Dataset, however Ray repeats the work.
+"""`drop_seen`: removes duplicates from a Ray Dataset, and stays correct if Ray reruns tasks.
 
-    one row per key in each batch ─► shuffle: one row per key ─► materialize ─► add the keys
+    deduplicate each batch ─► shuffle and deduplicate ─► materialize ─► mark the keys as seen
 
-All tasks add keys under one call id, so whether a key counts as new is the same for every task and
-batch. Two rows with one key would then both be kept, so the shuffle comes first. The shuffled data
-is materialized, so that no pass over the dataset adds a key that the next pass lacks.
+All tasks share one call id, so the cluster reports a new key as new to each of them, reruns too.
+Duplicates within the dataset must therefore be removed first, by the shuffle. Its output is
+materialized, so that every pass over the dataset marks the same keys.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ def drop_seen(
     address: str | Sequence[str] | None = None,
     token: str | None = None,
 ) -> Any:
-    """Return a Dataset with one row for each key in `column` that is new to the set `name`.
+    """Deduplicate a Dataset by the key in `column`, also dropping keys that earlier calls saw.
 
-    The set is that of `exact.first_seen`, so later calls and other jobs drop these keys. The result
+    The cluster remembers the keys in the set `name`, which `exact.first_seen` also uses. The result
     has the same keys in every pass over it, and whenever Ray repeats a task. If several rows have
     the same key, any one is kept. The order of the rows is not kept.
 
@@ -92,7 +92,7 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
 
 
 def unseen_rows(rows: pa.Table, arguments: ConnectArguments, call: PreparedCall) -> pa.Table:
-    """Add the rows' keys to a `first_seen` set. Return the rows whose keys `call` added first."""
+    """Mark the rows' keys as seen, and return the rows whose keys no other call saw earlier."""
     flags = asyncio.run(_add_keys(arguments, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 

@@ -65,10 +65,10 @@ class Block:
     def columns(
         self, series: Series, label_filter: Mapping[int, str]
     ) -> Iterator[tuple[int, array[Any]]]:
-        """Yield (histogram bucket, values over time) for one metric of one member (`series`).
+        """Yield the stored time series of one member's metric, as (histogram bucket, values).
 
-        Counters, gauges and histogram sums use the pseudo-bucket SUM. `label_filter` maps label
-        positions to required values, such as {0: "get"}.
+        For values outside any bucket (counters, gauges, histogram sums), the bucket is SUM.
+        `label_filter` selects by label: {0: "get"} requires the first label to be "get".
         """
         for (labels, bucket), column in self._columns.get(series, {}).items():
             if all(labels[index] == value for index, value in label_filter.items()):

@@ -1,4 +1,4 @@
-"""Connects the C rules for bulk Paxos rounds (exact/) to a node's proposer and acceptor."""
+"""Python wrappers of the C code (exact/) that runs Paxos for many keys in one batch."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _proposals_of = attrgetter("keys", "partitions", "ballots", "contents", "bases")
 
 
 class CompiledBulkRules(BulkRules):
-    """The rules for bulk rounds in C. A vote with any refusal is left to the Python rules."""
+    """Proposes and accepts batches of Paxos writes in C. Falls back to Python to reject a write."""
 
     def __init__(self, compiled: Library) -> None:
         self._compiled = compiled
@@ -47,7 +47,7 @@ class CompiledBulkRules(BulkRules):
 
 
 class CompiledGarbageRules(GarbageRules):
-    """The rules of garbage collection in C. A batch with an unusual key is left to Python."""
+    """Garbage collection of Paxos state, implemented in C. Falls back to Python in rare cases."""
 
     KINDS = Garbage.EXPIRED, Garbage.TOMBSTONE, Garbage.PROMISE
 

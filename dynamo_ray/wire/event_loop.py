@@ -53,9 +53,9 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Let application threads use `connections` directly while the event loop waits for I/O.
+        """Lend `connections` to application threads for as long as the event loop is idle.
 
-        Returns False if that is not possible now. Call this only from the `call_on_wait` hook.
+        Returns whether they were lent. Call this only from the hook set with `call_on_wait`.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def signal_inline(self, fd: int) -> InlineConnection:
-        """Offer a thread's signals on `fd` to the C code, before the reader of `fd` gets them."""
+        """Let the C fast path handle a worker thread's wake-ups on `fd` before asyncio does."""
         inline = self._connections[fd] = self._wrap(self.inline_server, None)
         return inline
 

@@ -421,7 +421,9 @@ def test_a_backup_that_is_a_link_is_refused(copy: Path, source: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["key", "order", "state", "hint"])
-def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, change: str) -> None:
+def test_backup_with_an_invalid_record_is_reported_as_damaged_despite_a_valid_checksum(
+    copy: Path, change: str
+) -> None:
     """Verification rejects a misplaced key, unsorted keys, an invalid state and a hint."""
     from dynamo_ray.storage.codec import Record
     from dynamo_ray.storage.locations import open_location

@@ -339,7 +339,9 @@ async def test_cleared_set_is_stored_as_one_small_value_without_siblings(cluster
 
 
 @on_cluster(value_bytes=2000, siblings=8)
-async def test_set_that_outgrows_a_value_says_so_and_can_be_shrunk(cluster, client):
+async def test_set_at_the_value_size_limit_refuses_additions_until_items_are_removed(
+    cluster, client
+):
     big, added = client.shared_set("set"), []
     with pytest.raises(ValueTooLargeError, match="use a key per item"):
         for n in range(20):
@@ -399,7 +401,7 @@ async def test_timeout_while_reserving_entry_ids_is_reported_as_not_applied(clus
 
 
 @on_cluster()
-async def test_set_add_reports_an_unknown_outcome_if_its_compacting_write_times_out(
+async def test_set_add_reports_an_unknown_outcome_if_the_put_that_merges_siblings_times_out(
     cluster, client, monkeypatch
 ):
     async def refuse(*_, **__):

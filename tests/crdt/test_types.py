@@ -125,7 +125,7 @@ def test_dict_behaves_like_a_python_dict(client, key):
         assert shared == model and dict(shared.items()) == model
 
 
-def test_flag_behaves_like_an_event(client, key):
+def test_shared_flag_is_set_and_cleared_like_a_threading_event(client, key):
     flag = client.shared_flag(key)
     assert not flag.is_set() and not flag
     flag.set()
@@ -214,7 +214,7 @@ def test_shared_value_can_be_pickled_for_a_task(client, key):
     assert client.shared_dict(key) == {"tags": {"a"}}
 
 
-def test_get_returns_one_value_whatever_the_resolver(client, key):
+def test_get_of_a_crdt_merges_all_siblings_even_with_a_last_write_wins_resolver(client, key):
     for item in "abc":
         client.shared_set(key).add(item)
     found = client.with_options(resolver=dynamo_ray.last_write_wins).get(key)
@@ -244,7 +244,7 @@ def test_opening_a_key_as_the_wrong_type_raises_an_error_naming_the_right_method
     assert client.shared_dict(key) == {"a": 1}
 
 
-def test_using_a_plain_value_as_a_shared_one_fails_and_leaves_it_readable(client, key):
+def test_using_an_ordinary_value_as_a_crdt_fails_and_leaves_it_readable(client, key):
     client.put(key, b"plain")
     with pytest.raises(WrongTypeError, match="holds the plain value b'plain'"):
         client.shared_dict(key)["a"] = 1
@@ -267,7 +267,7 @@ def test_set_add_of_an_oversized_item_fails_without_creating_the_key(client, key
     assert not client.get(key).found
 
 
-def test_plain_write_to_a_shared_value_is_refused_with_advice(client, connect, key):
+def test_ordinary_write_to_a_crdt_fails_with_an_error_naming_the_right_method(client, connect, key):
     cart = client.shared_set(key)
     cart.add("milk")
     for _ in range(3):  # later calls would take the fast path

@@ -57,7 +57,9 @@ async def assert_reported(exact):
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_tampering_with_any_stored_key_of_a_set_is_reported_until_it_is_undone(tmp_path, change):
+def test_first_seen_reports_any_corruption_of_its_stored_data_until_the_data_is_restored(
+    tmp_path, change
+):
     async def scenario(cluster, exact):
         stored, twins = await filled(exact), await filled(exact, "twin")
         assert len(stored) == 6
@@ -73,7 +75,7 @@ def test_tampering_with_any_stored_key_of_a_set_is_reported_until_it_is_undone(t
     on_cluster(tmp_path, scenario)
 
 
-def test_loss_of_several_stored_keys_is_reported_until_forget_seen_is_called(tmp_path):
+def test_first_seen_reports_partial_loss_of_its_data_until_forget_seen_resets_it(tmp_path):
     async def scenario(cluster, exact):
         ends = [part for at in range(3, 6) for part in (range(at), range(6 - at, 6))]
         for places in [*itertools.combinations(range(6), 2), *ends]:

@@ -44,7 +44,7 @@ async def answered_by_another_run(saver, graph, message=None):
 @pytest.mark.parametrize("second", ["A", "B"], ids=["same answer", "other answer"])
 @pytest.mark.parametrize("is_nested", [False, True], ids=["node", "subgraph"])
 @pytest.mark.parametrize("is_addressed", [False, True], ids=["latest", "by checkpoint id"])
-def test_resume_by_id_of_an_answered_interrupt_fails_and_leaves_the_next_one_unanswered(
+def test_answering_an_interrupt_twice_fails_instead_of_answering_the_next_interrupt(
     in_virtual_time, second, is_nested, is_addressed
 ):
     async def scenario(saver):
@@ -144,7 +144,7 @@ async def leave_at_the_interrupt(graph, durability):
 
 
 @pytest.mark.parametrize("durability", ["sync", "async"])
-def test_caller_that_leaves_the_stream_at_an_interrupt_can_answer_at_once(
+def test_interrupted_graph_can_be_resumed_before_its_output_stream_is_closed(
     in_virtual_time, durability
 ):
     async def scenario(saver):
@@ -157,7 +157,7 @@ def test_caller_that_leaves_the_stream_at_an_interrupt_can_answer_at_once(
 
 
 @pytest.mark.parametrize("durability", ["sync", "async"])
-def test_turn_lock_is_released_only_after_the_writes_of_an_abandoned_stream(
+def test_conversation_lock_is_released_only_after_an_abandoned_graph_run_has_saved_its_state(
     in_virtual_time, durability
 ):
     async def scenario(saver):
@@ -171,7 +171,7 @@ def test_turn_lock_is_released_only_after_the_writes_of_an_abandoned_stream(
     in_virtual_time(scenario)
 
 
-def test_turn_lock_flushes_writes_on_release_even_if_another_run_was_rejected_meanwhile(
+def test_conversation_lock_flushes_writes_on_release_even_if_another_run_was_rejected_meanwhile(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -235,7 +235,9 @@ def test_runs_on_one_thread_conflict_even_if_they_share_a_run_control_object(in_
     in_virtual_time(scenario)
 
 
-def test_turn_lock_excludes_other_runs_even_after_the_threads_data_has_expired(in_virtual_time):
+def test_conversation_lock_excludes_other_runs_even_after_the_threads_data_has_expired(
+    in_virtual_time,
+):
     async def scenario(saver):
         async def outsider():
             await asyncio.sleep(3)
@@ -249,7 +251,9 @@ def test_turn_lock_excludes_other_runs_even_after_the_threads_data_has_expired(i
     in_virtual_time(scenario, ttl_s=1)
 
 
-def test_turn_lock_raises_a_clear_error_if_nested_or_given_a_config_as_thread_id(in_virtual_time):
+def test_conversation_lock_raises_a_clear_error_if_nested_or_given_a_config_as_thread_id(
+    in_virtual_time,
+):
     async def scenario(saver):
         with pytest.raises(BadRequestError, match="pass the config's thread_id"):
             saver.turn(on())

@@ -110,7 +110,9 @@ def test_parent_is_never_later_than_its_child_whatever_the_clocks_said(in_virtua
     in_virtual_time(scenario)
 
 
-def test_fork_stays_latest_when_an_older_checkpoint_with_a_greater_id_is_rewritten(in_virtual_time):
+def test_rewriting_an_old_checkpoint_does_not_make_it_the_latest_even_if_its_id_sorts_last(
+    in_virtual_time,
+):
     async def scenario(saver):
         first = await saver.aput(on(), checkpoint_of(), {"step": 0}, {})
         ahead = checkpoint_of() | {"id": "f" * 36}

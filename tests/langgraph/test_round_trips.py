@@ -55,7 +55,9 @@ def test_graph_step_with_a_delta_channel_costs_at_most_two_write_requests(in_vir
     assert count_requests(in_virtual_time, "sync", delta_log())["put"] <= 2 * STEPS + 3
 
 
-def test_invocations_in_a_row_wait_for_no_timer(in_virtual_time, monkeypatch):
+def test_consecutive_graph_invocations_are_not_delayed_by_the_checkpointers_timers(
+    in_virtual_time, monkeypatch
+):
     monkeypatch.setattr(run, "LINGER_S", 10)
     monkeypatch.setattr(activity, "GAP_S", 10)
 

@@ -43,7 +43,7 @@ def names(items):
 
 
 @pytest.mark.extended
-def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
+def test_searches_and_listings_match_those_of_the_langgraph_in_memory_store(with_store):
     puts = [
         PutOp(namespace, key, {"n": number, "tags": (key,), "about": {"depth": len(namespace)}})
         for namespace in NAMESPACES
@@ -280,7 +280,7 @@ def test_reads_renew_an_items_ttl_unless_refresh_ttl_is_false(with_store):
     with_store(scenario, ttl={"default_ttl": 0.02})
 
 
-def test_search_reads_only_its_page_and_a_filter_only_up_to_the_limit(with_store):
+def test_search_fetches_only_the_requested_items_and_fails_if_a_filter_scans_too_many(with_store):
     async def scenario(store):
         await store.abatch(PutOp(("a",), f"{n:03}", {"n": n}) for n in range(150))
         requests = record_requests(store)

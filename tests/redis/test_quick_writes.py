@@ -29,7 +29,7 @@ def deliver(cluster, *lines):
         connection.data_received(request(*split_words(line.encode())))
 
 
-def test_damaged_input_is_taken_for_one_command_only_if_the_parser_agrees():
+def test_fast_path_accepts_fuzzed_input_only_if_the_full_parser_reads_the_same_command():
     rng, accepted = Random(1), 0
     for _ in range(5000):
         data = request(*rng.choices([b"SET", b"", b"$1", b"a\r", b"\n"], k=rng.randint(1, 4)))
@@ -43,7 +43,9 @@ def test_damaged_input_is_taken_for_one_command_only_if_the_parser_agrees():
     assert only_command(request("SET", "a", bytes(SHORT_BYTES))) is None
 
 
-def test_replies_and_metrics_are_the_same_as_through_the_parser(tmp_path, monkeypatch):
+def test_write_fast_path_gives_the_same_replies_and_metrics_as_the_normal_path(
+    tmp_path, monkeypatch
+):
     async def scenario(folder):
         async with serving(tmp_path / folder) as cluster:
             redis, replies = await cluster.redis(), []
@@ -66,7 +68,9 @@ def test_replies_and_metrics_are_the_same_as_through_the_parser(tmp_path, monkey
     assert sum(str(reply).startswith("NOPERM") for reply in results[0][0]) == 4
 
 
-def test_write_without_an_answer_is_sent_once_and_later_input_fails_with_it(tmp_path, monkeypatch):
+def test_timed_out_write_is_not_resent_and_the_command_queued_behind_it_fails(
+    tmp_path, monkeypatch
+):
     def never_answered(message, expires, answer, client):
         sent.extend(message.keys)
         late = Refused(Code.UNKNOWN, "")

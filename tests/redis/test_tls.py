@@ -58,7 +58,7 @@ def test_redis_py_works_with_certificates(tmp_path, tls):
 
 
 @pytest.mark.extended
-def test_a_client_without_tls_or_without_the_authority_fails_at_once(tmp_path, tls):
+def test_client_fails_at_once_without_tls_or_without_the_ca_certificate(tmp_path, tls):
     async def scenario():
         async with serving(tmp_path) as cluster:
             with pytest.raises(redis.RedisError, match="this port requires TLS"):

@@ -14,7 +14,9 @@ def transfer(cluster, slot, source, target):
 
 
 @pytest.mark.parametrize("lost", ["disk", "view"])
-def test_server_that_forgot_a_transfer_does_not_stop_the_new_owner_from_voting(monkeypatch, lost):
+def test_new_owner_takes_part_in_paxos_even_if_the_old_owner_lost_its_record_of_the_transfer(
+    monkeypatch, lost
+):
     cluster = SimCluster(World(1), Plan(nodes=4, coordinators=1, partitions=1, exact_clients=1))
     with cluster.running():
         cluster.start()

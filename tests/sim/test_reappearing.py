@@ -58,7 +58,7 @@ class Split(Nodes):
 BOTH_VISIBLE = Split().states["b"]
 
 
-def test_checker_allows_a_duplicate_of_an_overwritten_put_that_no_node_can_recognise() -> None:
+def test_checker_lets_an_overwritten_put_reappear_if_nodes_cannot_tell_it_from_a_new_put() -> None:
     # If a had minted another put, b would have got the same bytes, and hiding would lose a write.
     assert Split(put_at_a=OTHER).states["b"] == BOTH_VISIBLE
     assert Split().allows(BOTH_VISIBLE)
@@ -72,14 +72,14 @@ def test_checker_reports_a_duplicate_put_that_stays_visible_after_a_node_saw_bot
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_duplicate_put_that_stays_visible_after_merging_its_overwrite() -> None:
+def test_checker_reports_an_overwritten_put_that_is_still_visible_after_replicas_merge() -> None:
     split = Split()
     split.log("b", merge(split.states["b"], split.states["a"]))
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_an_overwritten_put_that_reappears_despite_a_deduplication_marker() -> None:
+def test_checker_reports_an_overwritten_put_that_reappears_although_its_id_was_remembered() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)

@@ -382,7 +382,7 @@ def test_missing_log_segment_is_always_detected() -> None:
         assert found.suspect and found.doubted == frozenset(range(8)), number
 
 
-def test_a_foreign_segment_in_the_directory_is_not_read() -> None:
+def test_recovery_ignores_a_log_file_written_by_another_node() -> None:
     foreign = MemoryDisk()
     store = started(foreign, fresh_id=OTHER)
     for n in range(5, 8):
@@ -438,7 +438,7 @@ def test_a_frame_of_an_unknown_kind_is_damage() -> None:
     assert looked_at(with_bytes(disk, FIRST, forged)).suspect
 
 
-def test_frame_of_a_nonexistent_partition_is_damage() -> None:
+def test_log_record_for_a_nonexistent_partition_is_treated_as_corruption() -> None:
     disk = written()
     content = disk.read(FIRST)
     payload = encode_batch([Record(99, b"key", b"state", b"")])
@@ -602,7 +602,7 @@ def replayed_records(groups: list[list[Record]]) -> list[Record]:
     return [Record(partition, key, state, b"") for key, (partition, state) in after.items()]
 
 
-def test_recovery_progress_is_reported_up_to_all_bytes() -> None:
+def test_recovery_progress_only_grows_and_ends_at_the_total_size_of_the_files() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=2000)
     store.append([record(n) for n in range(50)])

@@ -43,9 +43,9 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return (reachable machines by name, names of draining machines, unmounted disks' names).
+        """Survey Ray's machines. Return (reachable machines, draining machines, unmounted disks).
 
-        `is_in_doubt(machine name)` says whether a machine may be down, and so must be probed.
+        Each is identified by name. A machine is probed if `is_in_doubt(name)` says it may be down.
         """
         alive = _alive()
         draining = {*draining_nodes()}
@@ -100,10 +100,9 @@ class Presence:
 
 
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
-    """Return the machines that could host a new storage node. Writes nothing.
+    """Return the machines that could host a new storage node. Changes nothing on their disks.
 
-    `staying` lists the nodes that remain in the ring. A machine is left out if it should have the
-    disk of one of these nodes, but that disk is not mounted.
+    Skips machines that have yet to mount the disk of a node that remains in the ring (`staying`).
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:

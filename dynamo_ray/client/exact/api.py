@@ -315,7 +315,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         if_versions: Mapping[Any, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Renew many keys. `if_versions`, the result and the errors are as for `put_many`."""
+        """Reset the TTL of many keys. `if_versions`, result and errors are as for `put_many`."""
         checked, ttl_ms = valid_items(distinct_keys(keys)), renewal_ms_of(ttl_s)
         return await self._write_many(Kind.RENEW, checked, ttl_ms, timeout_s, if_versions)
 

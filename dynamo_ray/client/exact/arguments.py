@@ -1,4 +1,4 @@
-"""Validates the arguments of calls on exact keys."""
+"""Validates the arguments of `client.exact`, the API for linearizable keys."""
 
 from __future__ import annotations
 

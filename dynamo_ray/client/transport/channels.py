@@ -171,7 +171,7 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Record `count` operations. If their rate is high, start choosing coordinators by key."""
+        """Track the request rate. A busy client routes requests to machines that hold the key."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
@@ -195,9 +195,9 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the longest recent ping time, in seconds, to the zone of `channel`'s coordinator.
+        """Return the slowest recent ping to this coordinator's zone, to set the failover delay.
 
-        Returns infinity if that time is unknown, or if any other coordinator is unhealthy.
+        Returns infinity, which rules out fast failover, if unknown or if others are unhealthy too.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}

@@ -68,7 +68,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Hand an idle socket from the event loop to blocking callers, if any requested one."""
+        """Lend an idle socket to synchronous callers that want to bypass the event loop."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()

@@ -1,4 +1,4 @@
-"""The CASPaxos proposer, with which an owner runs clients' operations on exact keys.
+"""The CASPaxos proposer, which runs clients' operations on linearizable keys at a replica.
 
 A refused Paxos round is retried with a greater ballot, after exponential backoff. The key stores
 the ids of applied operations, so the retry applies none of them twice.
@@ -91,9 +91,9 @@ class PaxosRound:
 
     @property
     def refuses_proposed_write(self) -> bool:
-        """True if a result refuses a write that an earlier try has sent in an accept.
+        """True if this round will report a write as failed that an earlier round has proposed.
 
-        An owner outside the majority may hold that write, so a higher accept must override it.
+        A minority may have accepted it, so an accept phase must first ensure that it never commits.
         """
         results = self.results
         return any(one.is_proposed and got.outcome is not Outcome.DONE for one, got, _ in results)
@@ -465,9 +465,9 @@ class Proposer:
 
 
 def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
-    """Return the newest content in `votes`, and how many ms of its lifetime (TTL) have passed.
+    """Return the value with the highest ballot in the acceptors' replies, and its age in ms.
 
-    A vote omits its content if that equals the proposer's `own_content`.
+    A reply omits the value if the proposer already has it as `own_content`.
     """
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]

@@ -1,7 +1,7 @@
-"""Tracks, at an owner, the linearizable keys that coordinators watch (coordination/watches.py).
+"""The storage node's side of watching linearizable keys for changes (coordination/watches.py).
 
-The coordinator is notified as soon as this node's copy of the key has another version (committed or
-not), the value expires, or the node can no longer take part in Paxos for the key.
+The watching coordinator is notified when this node's copy of the key changes (committed or not),
+the value expires, or the node can no longer take part in Paxos for the key.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class Persist:
 
 @value
 class Renew:
-    """Effect: give this node a new incarnation, because it failed to append to its log."""
+    """Effect: give this node a new id in vector clocks (incarnation), after a failed log append."""
 
 
 @value
@@ -74,9 +74,9 @@ class Wake:
 
 @value
 class PersistVotes:
-    """Effect: log and fsync changed registers of exact keys, then call `Registers.on_synced`.
+    """Effect: log and fsync the Paxos acceptor state of `keys`, then call `Registers.on_synced`.
 
-    `states` holds the encoded register of each key, or None to delete it.
+    `states` holds the encoded state of each key, or None to delete it.
     """
 
     position: int

@@ -50,10 +50,10 @@ def check_epoch(
     message: NodeRequest,
     epoch: bytes | None,
 ) -> Refused | None:
-    """Return a refusal if a request has the wrong epoch or writes to a closed partition, or None.
+    """Return a refusal if the sender and this node disagree on who owns the keys, else None.
 
-    `epoch` identifies the owners that the sender assumes. `owned` holds this node's partitions, and
-    `closed` those that accept no writes during a transfer.
+    `epoch` is the sender's ring version, and `owned` holds this node's partitions. Writes to the
+    `closed` partitions, which are being transferred, are also refused.
     """
     if epoch is None:
         return None

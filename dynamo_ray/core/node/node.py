@@ -1,9 +1,8 @@
 """The top-level state machine of a storage node, which validates and dispatches requests.
 
-It refuses requests whose deadline has passed or whose epoch differs from its own. It applies the
-others to the node's data, and delays each reply until the changes are as durable as the durability
-level requires. On every tick it drives the background work: hint delivery, tombstone removal,
-anti-entropy and slot transfers.
+It refuses requests that have expired or assume another ring version. It applies the others, and
+delays each reply until the changes are as durable as configured. Timer ticks drive the background
+work: hinted handoff, tombstone removal, anti-entropy and replica transfers.
 
 In this module, `now_ms` is monotonic time and `wall_ms` is wall time.
 """
@@ -175,7 +174,7 @@ class Node:
 
     @property
     def is_view_saved(self) -> bool:
-        """Whether the view on disk includes everything in the current one."""
+        """Whether all membership changes that this node knows of are saved on disk."""
         if not self._is_view_saved:
             self._is_view_saved = merge_views(self._saved_view, self._view) is self._saved_view
         return self._is_view_saved
@@ -309,10 +308,10 @@ class Node:
         return self._appended
 
     def ready_replies(self, done: FastResults) -> bytes:
-        """Return the encoded replies to `done`, a batch of reads that C code has handled.
+        """Return the encoded replies to reads that C code has served, if they may be sent now.
 
-        Return b"" if the batch also changed keys, or if earlier writes are not logged yet. The
-        caller must then pass the batch to `on_fast_path`.
+        Return b"" if they must wait for the log, because the batch `done` also has writes or
+        earlier writes are unlogged. The caller must then pass the batch to `on_fast_path`.
         """
         self._is_quiet = False
         return done.reads if done.changes is None and self.may_reply_at_once else b""
@@ -418,11 +417,11 @@ class Node:
 
     @property
     def has_exact_effects(self) -> bool:
-        """Whether effects for exact keys wait for the next event. Later votes must follow them."""
+        """Whether Paxos messages or log writes are queued, which C code must not overtake."""
         return bool(self._exact_out)
 
     def on_exact_effects(self, effects: Sequence[Effect]) -> list[NodeEffect]:
-        """Continue with the effects for exact keys that the C code could not perform."""
+        """Take over the Paxos work (messages, log writes) that the C fast path could not do."""
         assert self.exact is not None
         return self._perform(self.exact.route_local(effects))
 

@@ -167,10 +167,7 @@ class RepairSchedule:
         self._now_ms = now_ms
 
     def on_demand(self, partitions: Iterable[int], unreachable: frozenset[bytes]) -> list[bytes]:
-        """Schedule immediate comparisons of `partitions`, as requested by an operator.
-
-        Return the peers that were skipped because they are unreachable.
-        """
+        """Schedule anti-entropy for `partitions` now. Return the peers skipped as unreachable."""
         wanted = set(partitions)
         skipped_nodes = []
         for node, other in self._others.items():

@@ -100,7 +100,7 @@ class PrefixListing:
         return [self._end()]
 
     def without_expired(self, page: KeyPage, reply: ExactDone | Refused) -> KeyPage:
-        """Return `page` without the keys that are absent in `reply`, a get of `page.expired`."""
+        """Remove expired keys from a listing. `reply` is a read of the keys that seemed expired."""
         failed, absent = page.expired, set(page.expired)
         if isinstance(reply, ExactDone):
             failed = [page.expired[failure.index] for failure in reply.failures]
@@ -139,9 +139,10 @@ class PrefixListing:
         return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Drop from the listing `held` the deleted keys whose tombstones `node` has collected.
+        """Remove from the listing `held` deleted keys that only stale replicas still report.
 
-        Such a key is absent from `node`'s `page`, and has a ballot below the collection cutoff.
+        A key counts as deleted if `node`'s reply (`page`) lacks it, and `node` has
+        garbage-collected tombstones up to a higher ballot than the key's.
         """
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
@@ -157,9 +158,9 @@ class PrefixListing:
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
-        """Count the owners that replied for each partition, except those that may lack data.
+        """Return (fewest replies for any partition, number of partitions without a read quorum).
 
-        Returns (the lowest count, the number of partitions whose count is below the read quorum).
+        Replies from replicas that may have lost data do not count.
         """
         ring = self._ring
         doubted = {node: frozenset(page.doubted) for node, page in pages.items()}

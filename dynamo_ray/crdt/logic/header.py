@@ -1,8 +1,9 @@
-"""The first bytes of a shared value, which tell it from plain values.
+"""The header that distinguishes a stored CRDT from an ordinary value.
 
     MAGIC (9 bytes) · u8 format = 1 · u8 kind · body (crdt/encoding.py)
 
-A reservation is a header without a body. A compaction notice (policy.py) is an empty value.
+Two special values carry no data. A header without a body reserves ids for new entries (names.py).
+One followed by an empty array announces that a client is about to merge the siblings (policy.py).
 """
 
 from __future__ import annotations

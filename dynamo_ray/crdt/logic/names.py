@@ -1,11 +1,10 @@
-"""Unique ids ("names") of the entries of a shared value, and compact sets of these ids.
+"""Unique ids ("names") of the entries of a CRDT, and compact sets of these ids.
 
-A name is a writer id and a number. An addition first writes a *reservation*: a put without content,
-whose dot grants it a block of numbers. A second put then stores the entries under these names.
+An id is a writer id and a number. A client first reserves a block of numbers with an empty put,
+whose version id (dot) determines the block. A second put then stores the entries under these ids.
 
-Ids do not come from the second put's dot, because two nodes can each assign a dot to a retried put.
-An entry would then have two ids, and a removal that saw only one would leave the other behind. See
-the rule one-name in docs/internals/invariants.md.
+The second put's own dot would not do: a retried put can get two dots, and removing the entry under
+one would leave the other behind. See the rule one-name in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ def block_of(dot: Dot) -> Span:
 
 
 def union(*several: Iterable[Span]) -> Spans:
-    """Return the numbers that are in any of the spans, which may overlap and be in any order."""
+    """Merge half-open integer ranges into sorted ranges that neither overlap nor touch."""
     joined: list[Span] = []
     for start, end in sorted(chain.from_iterable(several)):
         if not joined or start > joined[-1][1]:

@@ -1,4 +1,4 @@
-"""The recorded calls on shared values, and a plain observed-remove model of what they mean.
+"""The history of simulated CRDT operations, and an observed-remove model to check it against.
 
 The model uses no code of crdt/logic/ and decodes no payload. It identifies an addition by the call
 that made it, and keeps every addition and removal for ever.
@@ -21,9 +21,9 @@ class Assigned(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """An item, field value or flag that a simulated call adds. `field` is "" outside a dict.
+    """A piece of data that a simulated client adds to a CRDT. `field` is its dict key, or "".
 
-    `content` is an item, an assigned value, True for a flag, or None for "the field holds a set".
+    `content` is a set item, a dict value, True for a flag, or None to create a set inside a dict.
     """
 
     field: str
@@ -46,7 +46,7 @@ class Put(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class SharedCall:
-    """A call of a method of a shared value. It is a read if it neither adds nor removes."""
+    """The record of one operation of a simulated client on a CRDT: a read, addition or removal."""
 
     client: str
     key: bytes
@@ -96,7 +96,7 @@ class Events(NamedTuple):
 
 
 def lasting_additions(batch: Sequence[SharedCall]) -> list[Addition]:
-    """Return the additions of a batch of calls that no later call of the batch removes."""
+    """Return the net additions of a batch of CRDT operations: those not undone later in it."""
     return [
         Addition(call, fact)
         for at, call in enumerate(batch)
@@ -110,7 +110,7 @@ def joined(several: Iterable[Events]) -> Events:
 
 
 def shown(kind: str, additions: Iterable[Addition]) -> Any:
-    """Return what a read must return if exactly these additions are live."""
+    """Return the expected value of a CRDT set, dict or flag that holds just these additions."""
     facts = {one.fact for one in additions}
     if kind == "flag":
         return bool(facts)
@@ -127,7 +127,7 @@ def _field(contents: Sequence[int | Assigned | None]) -> Any:
 
 
 class Model:
-    """A reference model that tracks which additions and removals each put and read includes."""
+    """A reference model of the CRDTs, which computes the changes that each read must reflect."""
 
     def __init__(self, history: History, calls: Sequence[SharedCall]) -> None:
         self.history, self.calls = history, calls
@@ -161,7 +161,7 @@ class Model:
 
 
 class SharedCounts(NamedTuple):
-    """Coverage counters of a simulated run with shared values."""
+    """Statistics of the CRDT operations in a simulated run, which show what the run exercised."""
 
     changes: int = 0
     acknowledged: int = 0

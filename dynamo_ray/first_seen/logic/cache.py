@@ -1,4 +1,4 @@
-"""The sets that a coordinator keeps in memory. Any of them can be loaded again from its log."""
+"""A coordinator's cache of the sets of seen keys. An evicted set is reloaded from the cluster."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ class LogCache:
 
     @property
     def size(self) -> int:
-        """The bytes of all cached sets."""
+        """The estimated memory use of this cache, in bytes."""
         return sum(LOG_BYTES + log.size for log, _ in self._logs.values())
 
     def use(self, identity: tuple[bytes, int], now: float) -> ChecksummedLog:
-        """Return the set's cached log, or cache a new one, and mark the log as used at `now`.
+        """Return the cache entry for a set of seen keys, creating it if needed, and mark it used.
 
-        `identity` is (the log's key prefix, the version of the key that holds the set's id).
+        `identity` is the set's key prefix and a version that changes if the set is recreated.
         """
         cached = self._logs.pop(identity, None)
         log = cached[0] if cached else ChecksummedLog(*identity, self._value_bytes)
@@ -32,7 +32,7 @@ class LogCache:
         return log
 
     def evict(self, now: float) -> None:
-        """Drop the sets that have been unused for long, and the oldest ones if memory is short."""
+        """Evict long-unused cache entries, and the least recently used if the cache is too big."""
         excess = self.size - MAX_INDEX_BYTES
         # The latest set stays, even if it is full, because it is slow to load.
         for left, (identity, (log, used)) in enumerate(list(self._logs.items()), -len(self._logs)):

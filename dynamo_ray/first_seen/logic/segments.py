@@ -1,7 +1,9 @@
-"""The stored form of a set's log. Each segment is one linearizable key, written once.
+"""The storage format of a set of seen keys: an append-only log of the keys' hashes.
+
+The log is split into numbered segments, each written once to a linearizable key of its own:
 
 key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
-value    u8 format = 1, then for each entry: caller (24 bytes) · u32 count · the digests
+value    u8 format = 1, then for each entry: caller id (24 bytes) · u32 count · the hashes
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class Entry(NamedTuple):
 
 
 class MalformedSegmentError(ValueError):
-    """Raised for bytes that are not a segment in this release's format."""
+    """A stored piece of the log of seen keys is corrupt, or has an unknown format."""
 
 
 def segment_key(log: bytes, number: int) -> bytes:

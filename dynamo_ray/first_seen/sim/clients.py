@@ -1,8 +1,7 @@
-"""Simulated clients of `first_seen`, whose answers first_seen/sim/checks.py judges.
+"""Simulated clients of the deduplication API `first_seen`. checks.py verifies their results.
 
-They repeat calls in each way that the client recognises: after an error, with a `call_id`, and as a
-later attempt of a task. They also use a second set, which they keep forgetting. In some runs, one
-of the first set's exact keys is deleted or garbled.
+They retry calls in all supported ways: after an error, with a `call_id`, and as a rerun Ray task.
+They also keep filling and deleting a second set of seen keys. Some runs corrupt the main set.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ _SLASH = ord("/")
 
 
 def is_surely_users(key: bytes) -> bool:
-    """Return True for most names that cannot hold internal data, faster than the checks below."""
+    """Check cheaply that `key` is a user's key, not internal data. False means "not sure"."""
     return _SLASH not in key and not key.startswith(_WITHOUT_SLASH)
 
 

@@ -170,7 +170,7 @@ def _observe_logs(patches: Patches, cluster: Hosts) -> None:
 
 def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
-        """A fast path that reports its new versions and log appends to the node's checker."""
+        """A node's C request handler, instrumented to report writes to the simulator's checker."""
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)

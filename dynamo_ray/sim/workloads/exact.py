@@ -262,7 +262,7 @@ class ExactWorkload:
             )
 
     def history_of(self, key: bytes) -> ExactHistory:
-        """Return the operation history to use for `key`: an empty one if its data was lost."""
+        """Return the history in which to record operations on `key`; a new one after data loss."""
         # If data loss was accepted for the key, its earlier history no longer applies.
         is_lost = partition_of(key, self.plan.partitions) in self.history.lost
         return ExactHistory() if is_lost else self.history

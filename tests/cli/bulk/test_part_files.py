@@ -136,7 +136,7 @@ def test_partition_columns_get_the_types_that_pandas_recorded(tmp_path: Path) ->
     assert loaded(tmp_path).values == {"a": b'{"key": "a", "s": "1", "b": false, "f": 2.0}'}
 
 
-def test_unreadable_parts_are_refused_and_the_others_are_read(tmp_path: Path) -> None:
+def test_load_of_a_folder_reports_unreadable_files_and_reads_the_others(tmp_path: Path) -> None:
     files = {
         "0.parquet": parquet(key=["a"])[:-1],
         "1.parquet": b"",
@@ -206,7 +206,7 @@ def test_subfolder_of_a_table_with_a_transaction_log_is_refused(
 
 
 @pytest.mark.parametrize("part", [b"", gzip.compress(b"")], ids=["plain", "gzip"])
-def test_folder_of_empty_parts_is_refused(tmp_path: Path, part: bytes) -> None:
+def test_loading_a_folder_whose_data_files_are_all_empty_fails(tmp_path: Path, part: bytes) -> None:
     with pytest.raises(CommandError, match="is empty"):
         loaded(written(tmp_path, {"_SUCCESS": b"{}", "0.json": part}))
 

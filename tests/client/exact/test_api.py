@@ -149,7 +149,7 @@ def test_unavailable_error_states_required_majority() -> None:
     run_scenario(owned, scenario)
 
 
-def test_cluster_without_exact_keys_is_reported() -> None:
+def test_calls_fail_with_a_clear_error_if_the_cluster_is_too_old_for_linearizable_keys() -> None:
     owned = RegisterSession(lambda message: TOO_OLD)
 
     async def scenario(exact: AsyncExactKeys) -> None:

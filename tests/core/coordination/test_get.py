@@ -237,7 +237,7 @@ def test_get_fails_as_overloaded_if_only_overloaded_owners_keep_it_from_a_quorum
     assert get.on_failure(C) == [Done(GetOutcome([None], True, (busy,)))]
 
 
-def test_get_is_unavailable_if_quorum_fails_even_with_busy_owners() -> None:
+def test_strict_get_fails_as_unavailable_if_two_owners_are_down_and_one_is_overloaded() -> None:
     get = new_get(strict=True)
     get.start()
     get.on_refused(A, Code.OVERLOADED)

@@ -488,7 +488,9 @@ def test_key_is_unavailable_after_a_majority_of_disks_is_lost_until_accept_loss_
     assert stage.put(1, b"more") == Outcome.DONE
 
 
-def test_accept_loss_waits_for_an_unreachable_owner_that_may_still_have_the_data() -> None:
+def test_forced_recovery_from_data_loss_waits_for_an_unreachable_owner_that_may_have_the_data() -> (
+    None
+):
     stage = Stage()
     stage.put(0, b"kept")
     stage.lose_disk(0, 1)
@@ -502,7 +504,7 @@ def test_accept_loss_waits_for_an_unreachable_owner_that_may_still_have_the_data
     assert stage.get(0) == b"kept"
 
 
-def test_node_that_lost_its_votes_recovers_them_from_slow_owners(
+def test_node_that_lost_its_disk_recovers_its_paxos_state_even_from_slow_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = Stage()

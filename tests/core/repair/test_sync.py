@@ -268,7 +268,7 @@ def test_invalid_answer_ends_the_merkle_comparison(reply: Any) -> None:
         Enumerated([b""], [bytes(16)], [1], True),
     ],
 )
-def test_malformed_page_ends_the_merkle_comparison(page: Enumerated) -> None:
+def test_malformed_key_listing_from_the_peer_ends_the_merkle_comparison(page: Enumerated) -> None:
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     world.now_ms += 1100

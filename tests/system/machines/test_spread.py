@@ -115,7 +115,7 @@ def test_coordinator_is_added_and_removed_with_its_node_unless_the_pool_is_fixed
     carts.others["m4"].crash()
 
 
-def test_upgrade_and_redis_port_reach_every_machine(carts: Machines) -> None:
+def test_every_machine_serves_the_redis_port_after_a_rolling_upgrade(carts: Machines) -> None:
     store(carts, "start carts --redis-port 6380 --yes")
     store(carts, "upgrade --all --yes")
     expect(carts, first(carts))
