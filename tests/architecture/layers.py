@@ -77,7 +77,7 @@ LAYERS |= {
     "crdt.restoring": CRDT_FORMAT | BASE,
     "crdt": {"client", "crdt.payloads", RUNTIME} | CRDT_FORMAT | BASE,
     "crdt.sim": {"crdt", "crdt.payloads"} | CRDT_FORMAT | SIMULATOR,
-    "first_seen.logic": LAYERS["core.coordination"],
+    "first_seen.logic": LAYERS["core.coordination"] | {"core.client"},
     "first_seen": {"first_seen.logic", "client", RUNTIME, RAY_INTERNALS} | SYSTEM | BASE,
     "first_seen.server": {"first_seen.logic", "server", RUNTIME} | BASE,
     "first_seen.datasets": {"first_seen", "client", "cluster"} | BASE,
