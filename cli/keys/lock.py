@@ -47,9 +47,9 @@ async def lock(
 ) -> None:
     """Run a command under a lock, as in `dynamo-ray lock nightly -- ./report`.
 
-    The lock is the exact key KEY. It is renewed while COMMAND runs and released afterwards. The
-    exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the exit
-    code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
+    The lock is the exact (linearizable) key KEY. It is renewed while COMMAND runs, then released.
+    The exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the
+    exit code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
     from dynamo_ray.core.client.lock import Terms
 

@@ -1,8 +1,7 @@
 """Checks, before an upgrade stops any member, that a machine can use an encryption mode.
 
 The check runs in a new process (release_check.py), so it sees the files and the Python that a
-restarted member will see. Each machine's certificate must be signed by a CA that all other machines
-trust.
+restarted member will see. Each machine's certificate must come from a CA that all others trust.
 """
 
 from __future__ import annotations

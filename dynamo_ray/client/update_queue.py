@@ -69,7 +69,7 @@ class SyncUpdateLock:
         self._has_exited = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateLock, T]]], *args: Any) -> T:
-        """Await `begin(*args)`, which locks and reads a key, and return the result of the read.
+        """Lock and read a key by awaiting `begin(*args)`, and return what was read.
 
         The key stays locked against other updates until this object's `with` block exits.
         """

@@ -216,7 +216,7 @@ class Rollout:
             _save_encryption(observed, self._encrypt)
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        """Query the cluster; return (its status, names of the members with a forced restart)."""
+        """Return (the cluster's current status, the members to restart even if up to date)."""
         return actors.rolling_restart.observe(self._cluster), self._forced
 
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:

@@ -139,8 +139,7 @@ def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
     """Return the settings of each rolling restart that leads from `running` to `wanted`.
 
     A node waits `max_message_lifetime_s` before it removes a tombstone, so no other member's
-    messages may live longer than that (rule joint-removal). A large increase therefore takes
-    several steps.
+    messages may live longer (rule joint-removal). A large increase therefore takes several steps.
     """
     found = [_next_step(running, wanted)]
     while found[-1] != wanted:

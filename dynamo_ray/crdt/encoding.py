@@ -1,10 +1,11 @@
-"""The stored form of a shared value: a header (crdt/logic/header.py) and a msgpack body.
+"""Serializes a CRDT (set, dict or flag) as a header (crdt/logic/header.py) and a msgpack body.
 
-The body has one row for each writer id, sorted:
+The body has one list per writer, sorted by writer id:
 
-    [writer id, whether the key's clock had it, bounds of the spans seen, numbers, entries]
+    [writer id, whether that id was in the key's vector clock,
+     bounds of the ranges of sequence numbers seen, the entries' sequence numbers, the entries]
 
-Bounds and numbers are ascending, and each is stored as the difference from the one before.
+Bounds and sequence numbers are ascending and delta-encoded.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def encode(value: Value) -> bytes:
 
 
 def decode(payload: bytes) -> Value:
-    """Decode a shared value. Raises WrongTypeError for any other payload."""
+    """Decode a CRDT set, dict or flag. Raises WrongTypeError for any other payload."""
     if not is_shared(payload):
         raise WrongTypeError(
             f"the key holds the plain value {payload[:30]!r}, not a shared set, dict or flag; use"

@@ -1,4 +1,4 @@
-"""The methods `first_seen` and `forget_seen` of `client.exact`."""
+"""The client's deduplication API: `client.exact.first_seen` and `forget_seen`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class AsyncFirstSeen:
         call_id: Key | None = None,
         timeout_s: float | None = None,
     ) -> list[bool]:
-        """Add `keys` to the set `name`. Return, in order, whether this call was the first for each.
+        """Add `keys` to the deduplication set `name`, and return for each key whether it was new.
 
         Of all calls that name a key, exactly one gets True, for the key's first occurrence. Keys
         are str, bytes or int of any length. A Ray task that is run again gets True for the same
@@ -62,9 +62,9 @@ class AsyncFirstSeen:
             raise
 
     async def forget_seen(self, name: Key = "default", *, timeout_s: float | None = None) -> None:
-        """Empty a set of `first_seen`, and free its memory. `timeout_s` applies to each request.
+        """Empty the deduplication set `name`, which `first_seen` fills, and free its memory.
 
-        Raises the errors of `put`. After an error, repeat the call.
+        `timeout_s` applies to each request. Raises the errors of `put`; if so, repeat the call.
         """
         shared, _, _ = self._prepare(timeout_s)
         exact = self._raw._with_timeout(timeout_s)

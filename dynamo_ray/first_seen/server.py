@@ -1,4 +1,4 @@
-"""Serves `exact.first_seen` at a coordinator: performs the effects of first_seen/logic/."""
+"""Serves deduplication (`first_seen`) requests at a coordinator: the I/O for first_seen/logic/."""
 
 from __future__ import annotations
 

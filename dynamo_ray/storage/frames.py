@@ -82,7 +82,7 @@ def first_position(header: bytes, owner: StoreId, number: int) -> int | None:
 
 
 def newer_format(header: bytes) -> int:
-    """Return a segment header's format number if it is too new for this release, otherwise 0."""
+    """Return the format version in a log file's header if it is too new to read, otherwise 0."""
     fields = _parse_header(header)
     return int(fields[1]) if fields is not None and fields[1] > LOG_FORMAT else 0
 

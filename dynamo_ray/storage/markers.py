@@ -63,10 +63,10 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 
 
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
-    """Write the marker file ENDED, which tells a node's next startup that its log is fully synced.
+    """Write the file ENDED, which tells an exited node's next startup that its log was fsynced.
 
-    `synced` is the result of `sync_log`. Nothing is written if the saved incarnation id is still
-    `earlier`, the hex id of the node's previous run. The caller must lock the directory.
+    `synced` is the result of `sync_log`. `earlier` is the hex incarnation id of the node's previous
+    run, whose log may be torn and is never marked. The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.

@@ -130,7 +130,9 @@ def test_new_node_is_not_started_during_an_upgrade(monkeypatch):
     assert loop.run_round() and calls[-1].member.name == "n5"
 
 
-def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypatch):
+def test_machine_counts_as_lost_only_if_it_is_dead_or_unreachable_even_from_the_ray_head(
+    monkeypatch,
+):
     # m1 answers probes, m2 is draining, only the head reaches m3, m4 is silent, and m5 is dead.
     members = Model(5).placement.ring.members
     nodes = [
@@ -222,7 +224,7 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_is_eligible_only_when_its_own_node_is_replaced(monkeypatch):
+def test_host_with_an_unmounted_disk_gets_a_new_node_only_to_replace_its_previous_node(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
     replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]
@@ -265,7 +267,7 @@ def test_new_host_with_an_empty_disk_gets_a_new_storage_node(monkeypatch):
     assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == ray.disks["other"]
 
 
-def test_worker_whose_tasks_hang_does_not_postpone_a_replacement(monkeypatch):
+def test_unresponsive_ray_worker_does_not_delay_the_replacement_of_a_lost_node(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("other", "other", None)
     ray.run()

@@ -88,7 +88,7 @@ def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> No
 
 
 @pytest.mark.parametrize(("me", "lost"), [("c3", [LOST]), ("c1", [LOST]), ("c2", [])])
-def test_coordinator_relocates_no_members_unless_it_is_responsible_for_a_lost_machine(
+def test_only_the_coordinator_in_charge_of_a_lost_machine_relocates_its_actors(
     fake: FakeRay, me: str, lost: list[str]
 ) -> None:
     relocation.relocate("carts", me, lost)

@@ -74,7 +74,7 @@ def test_retried_write_does_not_replace_later_write_of_same_key() -> None:
     assert client.values[b"k"] == [b"last"]
 
 
-def test_bulk_write_stores_the_siblings_of_a_key_after_its_first_value() -> None:
+def test_bulk_write_keeps_all_values_of_a_key_if_they_are_flagged_as_siblings() -> None:
     client = Recording()
     write_items(client, Item(b"k", b"0"), Item(b"k", b"1", True), Item(b"k", b"2", True))
     assert client.values == {b"k": [b"0", b"1", b"2"]}

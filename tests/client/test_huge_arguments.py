@@ -186,7 +186,7 @@ def test_long_iterator_is_accepted_if_it_fits_in_memory(client):
     assert items.issuperset(repeat(1, many))
 
 
-def test_iterator_of_mostly_duplicate_keys_fits_a_memory_limit_that_distinct_keys_exceed(
+def test_duplicate_keys_from_an_iterator_count_only_once_toward_the_memory_limit(
     monkeypatch,
 ):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 20 * 10**6)

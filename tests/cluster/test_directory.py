@@ -55,7 +55,7 @@ def arguments(
     return StartArguments(settings or {}, nodes, zones, weights)
 
 
-def test_error_for_unreadable_certificates_says_if_an_earlier_start_set_their_path(
+def test_unreadable_certificate_error_says_whether_the_path_came_from_saved_settings(
     tmp_path: Path,
 ) -> None:
     away = f"{tmp_path}/away"

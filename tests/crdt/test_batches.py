@@ -106,7 +106,9 @@ async def test_set_additions_with_different_quorums_or_ttls_are_not_batched_toge
 
 
 @on_cluster()
-async def test_additions_do_not_wait_for_the_read_of_a_removal(cluster, client, monkeypatch):
+async def test_set_additions_are_not_delayed_by_slow_removals_of_other_items(
+    cluster, client, monkeypatch
+):
     delay(monkeypatch, "get", 1.5)
     cart = client.shared_set("cart")
     removals = await started(cart.discard("a"), cart.discard("b"))
@@ -196,7 +198,9 @@ async def test_waiting_changes_fail_once_the_client_is_closed(cluster, client):
 
 
 @on_cluster()
-async def test_waiting_changes_fail_together_if_no_member_answers(cluster, client):
+async def test_queued_crdt_updates_all_fail_after_one_timeout_if_the_coordinator_hangs(
+    cluster, client
+):
     flag = client.shared_flag("flag")
     await flag.set()
     cluster.hang("c1")
@@ -223,7 +227,7 @@ async def test_queued_changes_do_not_time_out_while_earlier_changes_succeed(
 
 @pytest.mark.extended
 @on_cluster()
-async def test_queued_changes_do_not_time_out_while_other_requests_are_answered(
+async def test_queued_set_additions_do_not_time_out_while_the_cluster_answers_other_requests(
     cluster, client, monkeypatch
 ):
     delay(monkeypatch, "put", 3)

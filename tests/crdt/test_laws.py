@@ -113,7 +113,7 @@ def test_stored_form_is_the_documented_one():
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_bare_crdt_header_decodes_as_empty_but_is_not_the_encoding_of_an_empty_crdt(kind):
+def test_empty_crdt_is_encoded_with_a_body_but_a_header_alone_also_decodes_as_empty(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 

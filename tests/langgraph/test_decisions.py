@@ -77,7 +77,7 @@ def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_acquiring_a_langgraph_thread_aborts_a_pending_history_rewrite_and_keeps_the_ttl():
+def test_locking_a_thread_aborts_an_unfinished_rewrite_of_its_history_and_keeps_its_ttl():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -87,7 +87,7 @@ def write(channel, epoch, task_id="task", slot=0, path=""):
     return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
 
 
-def test_first_write_per_task_and_index_wins_except_in_special_channels():
+def test_duplicate_task_write_is_ignored_but_a_later_error_replaces_the_earlier_error():
     log = [write("x", 1), write("__error__", 1, slot=-1), write("x", 2)]
     log += [write("__error__", 2, slot=-1), write("x", 2, "a", path="~")]
     assert admission.effective_writes(log) == [log[3], log[0], log[4]]
@@ -103,14 +103,16 @@ def test_first_write_per_task_and_index_wins_except_in_special_channels():
         ([], False),
     ],
 )
-def test_stored_resume_value_stays_pending_until_a_task_interrupts_again_or_fails(others, is_open):
+def test_answer_to_an_interrupt_stays_usable_until_a_task_interrupts_again_or_fails(
+    others, is_open
+):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
         assert admission.stored_answer(log) == answer
         assert admission.is_open(answer, log) == is_open
 
 
-def test_append_stores_large_values_separately_and_limits_the_commit_size():
+def test_large_checkpoint_values_get_their_own_keys_and_each_commit_has_a_bounded_size():
     head = acquired(EMPTY, "me")._replace(value_count=3)
     big = bytes(paging.INLINE_BYTES + 1)
     appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
@@ -121,7 +123,7 @@ def test_append_stores_large_values_separately_and_limits_the_commit_size():
     assert 1 < len(many.entries) < 40
 
 
-def test_paging_out_thread_history_loses_nothing_and_skips_the_latest_checkpoint():
+def test_archiving_thread_history_loses_nothing_and_leaves_the_latest_checkpoint_in_place():
     body = bytes(5000)
     drafts = [checkpoint(name, body=body) for name in "cab"] + [writes("b"), writes("a")]
     head = grown(EMPTY, *drafts, checkpoint("z", None, "sub", body), writes("z", body, "sub"))
@@ -135,7 +137,7 @@ def test_paging_out_thread_history_loses_nothing_and_skips_the_latest_checkpoint
     assert paging.flush(flushed, KEYS) == (flushed, {})
 
 
-def test_threads_head_record_stays_small_however_many_writes_a_checkpoint_has():
+def test_root_record_of_a_thread_stays_small_however_many_task_writes_are_stored():
     head = grown(EMPTY, checkpoint("a"))
     for _ in range(300):
         head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))
@@ -160,7 +162,7 @@ def test_garbage_collection_spares_what_is_referenced_or_about_to_be_committed()
     assert garbage.unreferenced_keys(spared + doomed, head, entries, KEYS) == doomed
 
 
-def test_only_uncommitted_large_values_of_ended_runs_count_as_abandoned():
+def test_large_value_is_garbage_only_if_its_run_ended_without_committing_it():
     head = EMPTY._replace(epoch=5, writer="me", value_count=2, has_large_values=True)
     head = acquired(head, "next")
     listed = [piece(4, 9), piece(5, 1), piece(5, 2), piece(5, 3), piece(6, 0), piece(7, 0)]

@@ -131,7 +131,7 @@ def test_request_that_expires_in_the_backlog_is_not_started(overload):
 
 
 @pytest.mark.extended
-def test_backlog_empties_while_no_node_answers(overload):
+def test_queued_requests_all_get_a_reply_even_if_no_node_answers(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
         overload.model.wait(0.4)

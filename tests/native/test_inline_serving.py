@@ -110,7 +110,9 @@ def test_members_without_c_code_use_uvloop(monkeypatch):
 
 
 @pytest.mark.extended
-def test_exact_writes_are_served_inline_within_their_own_concurrency_limit(tmp_path, monkeypatch):
+def test_linearizable_writes_use_the_c_fast_path_until_their_concurrency_limit_is_reached(
+    tmp_path, monkeypatch
+):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client, coordinator = await cluster.connect(), cluster.coordinators["c1"]

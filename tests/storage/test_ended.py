@@ -38,7 +38,9 @@ def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
     return disk.unplugged("synced", "synced")
 
 
-def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> None:
+def test_killed_node_trusts_its_log_on_a_new_machine_if_the_log_was_fsynced_after_the_kill() -> (
+    None
+):
     disk = killed()
     mark_ended(disk, sync_log(disk))
     found = looked_at(on_another_machine(disk), boot_id="boot 2")
@@ -46,7 +48,7 @@ def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> Non
     assert held(found) == replayed(RECORDS)
 
 
-def test_log_not_fsynced_after_a_kill_counts_as_incomplete_on_another_machine() -> None:
+def test_killed_node_assumes_data_loss_on_a_new_machine_if_its_log_was_not_fsynced() -> None:
     assert looked_at(on_another_machine(killed()), boot_id="boot 2").doubted == EVERY
 
 
@@ -68,7 +70,7 @@ def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> N
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_fsync_after_one_kill_does_not_make_the_log_count_as_complete_after_the_next_kill() -> None:
+def test_record_that_the_log_was_fsynced_is_invalid_once_the_node_restarts_and_writes() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -85,7 +87,7 @@ def test_log_of_a_killed_node_is_not_marked_as_fsynced_if_the_node_has_since_res
     assert not left.exists(ENDED)
 
 
-def test_log_is_not_marked_as_fsynced_if_its_killed_node_restarts_during_the_fsync(
+def test_log_is_not_marked_as_fsynced_if_the_node_restarts_and_appends_during_the_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()
@@ -107,7 +109,9 @@ def test_log_counts_as_incomplete_if_it_is_truncated_after_being_marked_as_fsync
     assert looked_at(disk, boot_id="boot 2").doubted == EVERY
 
 
-def test_log_fsynced_after_a_kill_still_counts_as_incomplete_in_memory_durability_mode() -> None:
+def test_node_with_memory_durability_assumes_data_loss_after_a_kill_despite_an_fsynced_log() -> (
+    None
+):
     disk = killed(durability="memory")
     mark_ended(disk, sync_log(disk))
     assert looked_at(disk, boot_id="boot 2", durability="memory").doubted == EVERY
@@ -119,7 +123,9 @@ def test_directory_without_a_log_is_not_marked_as_fsynced() -> None:
     assert not disk.exists(ENDED)
 
 
-def test_torn_log_on_a_full_disk_still_counts_as_incomplete_after_a_kill_and_an_fsync() -> None:
+def test_suspected_data_loss_is_not_forgotten_if_the_node_is_killed_while_its_disk_is_full() -> (
+    None
+):
     """A node finds a torn log on a full disk and is killed. The log must stay doubted."""
     disk = on_another_machine(killed())
     disk.room = 0

@@ -7,7 +7,7 @@ from pathlib import Path
 from dynamo_ray.cluster.directory import read_stored
 
 
-def test_changed_settings_and_their_revision_are_read() -> None:
+def test_saved_cluster_file_with_changed_settings_is_still_readable() -> None:
     stored = read_stored(Path(__file__).parent / "changed_settings")
     assert stored and stored.config.revision == 1
     assert (stored.config.settings.r, stored.config.settings.limits.value_bytes) == (3, 5_000_000)

@@ -64,7 +64,9 @@ async def check_new_keys_are_granted_once(exact: AsyncExactKeys) -> None:
         assert await exact.first_seen(["before"], name="emptied") == [is_new]
 
 
-def test_golden_deduplication_sets_keep_their_keys_and_accept_new_ones(tmp_path: Path) -> None:
+def test_deduplication_sets_saved_by_earlier_code_keep_their_keys_and_accept_new_ones(
+    tmp_path: Path,
+) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = Loopback(stored.folder, nodes=3, coordinators=1)
@@ -83,7 +85,7 @@ def test_golden_deduplication_sets_keep_their_keys_and_accept_new_ones(tmp_path:
     run(scenario())
 
 
-def test_golden_deduplication_set_with_a_checksum_keeps_its_keys_and_accepts_new_ones(
+def test_deduplication_set_saved_in_the_checksummed_format_is_still_readable_and_writable(
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: Loopback, exact: AsyncExactKeys) -> None:

@@ -2,8 +2,7 @@
 
 A route is an immutable snapshot of one member's view. Its `owners` are the first N nodes of the
 preference list, reachable or not. Its `spares` are the remaining nodes, from which stand-ins
-(fallback replicas) are chosen. `suspected` are the nodes that the member believes to be
-unreachable.
+(fallback replicas) are chosen. `suspected` are the nodes that the member considers unreachable.
 """
 
 from __future__ import annotations

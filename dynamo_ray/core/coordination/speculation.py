@@ -83,7 +83,7 @@ class Speculation:
                 self._latencies[node].add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
-        """Start a put's hedging timer. Return the seconds that `node` has to begin the put."""
+        """Start the timer for hedging a put. Return how soon (in s) `node` must start the put."""
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO)

@@ -1,7 +1,7 @@
-"""The byte encodings of the acceptor ids, ballots and registers of exact keys.
+"""The byte encodings of Paxos acceptor ids, ballots and per-key acceptor state ("registers").
 
     acceptor id   number (u32), unique suffix (8 bytes)
-    acceptor ids  one for each slot of the partition, in slot order
+    acceptor ids  one for each replica of the partition, in order
     ballot        acceptor ids, counter (u64), node id (8 bytes); b"" is lower than every ballot
     register      length (u16), promised ballot, length (u16), accepted ballot, content
 
@@ -46,7 +46,7 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes) -> bytes:
-    """Return a partition's acceptor `ids`, with a new and greater id for the `index`-th one."""
+    """Give the `index`-th Paxos acceptor a new, greater id, and return the updated `ids`."""
     (number,) = NUMBER.unpack_from(acceptor_id_of(ids, index))
     start = ACCEPTOR_ID_BYTES * index
     return ids[:start] + NUMBER.pack(number + 1) + suffix + ids[start + ACCEPTOR_ID_BYTES :]
@@ -78,7 +78,7 @@ def encode_register(promised: bytes, accepted: bytes, content: bytes) -> bytes:
 
 
 def decode_register(data: bytes) -> Register:
-    """Decode a register from bytes. Raises struct.error if they are truncated."""
+    """Decode a key's Paxos acceptor state. Raises struct.error if `data` is truncated."""
     return Register(*split_register(data))
 
 

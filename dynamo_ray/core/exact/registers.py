@@ -1,8 +1,7 @@
-"""A node's registers of exact keys, whose changes stay invisible to others until they are fsynced.
+"""A node's Paxos acceptor state (one "register" per key), never revealed before it is fsynced.
 
-Paxos is safe only if a node never forgets a vote that it has sent. So at every durability level, a
-reply waits until the registers in it are fsynced. If the log fails, the unsynced changes can safely
-be rolled back, because no other node has seen them.
+Paxos is safe only if a node never forgets a vote that it has sent, so replies wait for the fsync at
+every durability level. If the log fails, unsynced changes can be rolled back: no peer saw them.
 """
 
 from __future__ import annotations
@@ -28,7 +27,10 @@ def swap_registers(
     changed: dict[KeyRef, None],
     position: int,
 ) -> Swapped:
-    """Store `rows` in `maps`, and mark their keys as changed and as pending until `position`."""
+    """Replace the Paxos state of some keys in `maps`, and return their new and old states.
+
+    Adds the keys to `changed`, and notes in `pending` that they await the fsync of log `position`.
+    """
     swapped: Swapped = [], [], [], [], []
     partitions, keys, registers, refs, before = swapped
     for partition, key, register in rows:
@@ -67,7 +69,7 @@ class Registers:
         self._waiting: list[tuple[int, Reply]] = []
 
     def put(self, rows: list[Row]) -> PersistVotes:
-        """Atomically apply (partition, key, register) changes, and return the record to log."""
+        """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""
         self._position += 1
         partitions, keys, states, refs, before = self.swap(
             self.maps, rows, self.pending, self.changed, self._position
@@ -100,7 +102,7 @@ class Registers:
         return changed
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Start to track the exact keys that a partition's transfer has yet to send.
+        """Start to track which linearizable keys remain to be sent to a partition's new owner.
 
         Returns a dict, used as an ordered set, that initially holds all keys. The caller removes
         each key that it has sent, and a key is added again whenever it changes.

@@ -1,4 +1,4 @@
-"""Operations that wait at a proposer, and the reply to the coordinator that sent them."""
+"""Tracks a Paxos proposer's unfinished operations, and collects their results into replies."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class PendingRequest:
 
 @dataclass(slots=True, eq=False, repr=False)
 class PendingOperation:
-    """A client's operation on an exact key that the proposer has not finished yet."""
+    """A client's operation on a linearizable key that the Paxos proposer has not finished yet."""
 
     request: PendingRequest
     row: int
@@ -76,8 +76,8 @@ class PendingOperation:
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Finish the operation, and add its `result` to the reply for the client.
 
-        `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that
-        the key no longer stores. The reply tells the client to generate ids later than that one.
+        `left_ms` is the value's remaining TTL. `forgotten` is the newest operation id dropped from
+        the key's deduplication history. Ids are timestamped, and the client must use later ones.
         """
         if self.is_finished:
             return []

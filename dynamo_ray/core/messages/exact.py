@@ -57,7 +57,7 @@ class Kind(IntEnum):
 
 
 class Outcome(IntEnum):
-    """The outcome of an operation on an exact key."""
+    """The status code of a completed linearizable operation."""
 
     DONE = 0
     REFUSED = 1
@@ -91,7 +91,7 @@ def _sum(held: bytes | None, given: bytes | None) -> bytes | Outcome:
 
 
 class Definition(NamedTuple):
-    """The arguments, effect and feature level of one kind of operation on exact keys."""
+    """The properties of one kind of linearizable operation, such as its arguments and effect."""
 
     level: Level
     new_value: Callable[[bytes | None, bytes | None], bytes | Outcome | None] | None = None
@@ -119,13 +119,13 @@ LATER_KINDS = {kind: one.level for kind, one in OPERATIONS.items() if one.level 
 
 
 def level_of(kinds: Iterable[int]) -> int:
-    """Return the feature level that a request with these operation `kinds` must declare, or 0."""
+    """Return the protocol feature level that these operations need, or 0 for basic operations."""
     return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 
 @value
 class ClientExact:
-    """A client's batch of operations on exact keys, as lists with one entry per operation."""
+    """A client's batch of linearizable operations, as lists with one entry per operation."""
 
     KIND: ClassVar[int] = 60
     keys: Sequence[bytes]
@@ -140,11 +140,7 @@ class ClientExact:
 
 @value
 class ExactDone:
-    """The reply to a batch of operations on exact keys.
-
-    It holds each operation's status code, and the key's version number, value and remaining
-    lifetime. Operations that could not be completed are listed in `failures`.
-    """
+    """The reply to a batch of linearizable operations: a result or a failure for each."""
 
     KIND: ClassVar[int] = 61
     outcomes: Sequence[int]  # status codes (class Outcome)
@@ -174,7 +170,7 @@ class Operate:
 
 @value
 class FetchExact:
-    """A coordinator's request for one owner's copies of exact keys, as part of a quorum read."""
+    """A coordinator's request for one replica's copies of linearizable keys, in a quorum read."""
 
     KIND: ClassVar[int] = 76
     keys: Sequence[bytes]

@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 class RequestOptions(NamedTuple):
     """The options of a client's read or write.
 
-    `quorum` is the number of nodes that must reply, or 0 for the cluster's default. If `strict` is
-    set, fallback replicas do not count. `again` is set when retrying puts that may have been
-    applied.
+    `quorum` is the number of nodes that must reply, or 0 for the cluster's default. With `strict`,
+    fallback replicas do not count. `again` is set when retrying puts that may have been applied.
     """
 
     quorum: int

@@ -107,8 +107,7 @@ class SlotTransfer:
     def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether to abort the transfer, because the target is unreachable or too slow.
 
-        Too slow means that the transfer has blocked writes to the partition for over
-        `MAX_CLOSED_MS`.
+        Too slow means that writes to the partition have been blocked for over `MAX_CLOSED_MS`.
         """
         if self.step in COMMITTED_STEPS:  # a committed transfer is never aborted
             return False

@@ -112,8 +112,7 @@ class MerkleForest:
     def is_ready(self, partition: int) -> bool:
         """Continue updating the partition's Merkle tree, and return whether the update is done.
 
-        The updated tree includes every write made before the update started, but may lack later
-        ones.
+        The updated tree includes all writes made before the update began, but may lack later ones.
         """
         if self._ready.pop(partition, -READY_TICKS) + READY_TICKS > self._ticks:
             return True

@@ -27,7 +27,7 @@ Entry = Hashable
 
 
 class Kind(IntEnum):
-    """The type of a shared value. It is inferred from the contents, unless the value is empty."""
+    """The type of a CRDT: set, dict or flag. A non-empty CRDT's entries determine its type."""
 
     SET = 1
     DICT = 2
@@ -44,11 +44,10 @@ class Part:
 
 @value
 class Value:
-    """A state of the CRDT: the payload of one sibling, or the merge of several.
+    """The state of a CRDT set, dict or flag, as stored in one sibling or merged from several.
 
-    `clock_writers` is not part of the state. A compaction records there which writer ids the key's
-    clock had, so that a later compaction can tell whether that clock has been pruned
-    (compaction.py).
+    `clock_writers` is not part of the state. It holds the ids in the key's vector clock at the last
+    compaction, so that the next one can detect that the clock was pruned (compaction.py).
     """
 
     kind: Kind = Kind.SET
@@ -56,7 +55,7 @@ class Value:
     clock_writers: frozenset[bytes] = frozenset()
 
     def entries(self) -> Iterator[Entry]:
-        """Iterate over the entries. One that was added several times may be repeated."""
+        """Iterate over the CRDT's entries. An entry added several times may be repeated."""
         return chain.from_iterable(part.entries.values() for part in self.parts.values())
 
     def holds(self, name: Name) -> bool:
@@ -77,7 +76,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`. The dot `reserved` determines their unique ids."""
+    """Return a CRDT delta that adds `entries`, with ids derived from the version id `reserved`."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})
@@ -89,7 +88,7 @@ def removal(kind: Kind, names: Iterable[Name]) -> Value:
 
 
 def having_seen(kind: Kind, spans: Iterable[tuple[bytes, Span]]) -> Value:
-    """Return a CRDT state without entries whose causal context has these id ranges per writer."""
+    """Return an empty CRDT state that has seen the ids in `spans`, as (writer, range) pairs."""
     by_writer = defaultdict(list)
     for writer, span in spans:
         by_writer[writer].append(span)

@@ -40,10 +40,10 @@ def checkpoint_entry(
     metadata: CheckpointMetadata,
     unchanged: Channels,
 ) -> tuple[CheckpointEntry, dict[str, Typed], list[str]]:
-    """Serialize a checkpoint, reusing the already serialized channels in `unchanged`.
+    """Serialize a LangGraph checkpoint, reusing the already serialized channels in `unchanged`.
 
-    Returns the record for the thread's log, the channel values small enough to be inlined, and the
-    changed channels with long lists, whose bytes may begin like those in the parent checkpoint.
+    Returns (the record to store, the small channel values, the names of changed channels that hold
+    long lists). Such a list may share a prefix with its value in the parent checkpoint.
     """
     values = checkpoint["channel_values"]
     small: dict[str, Typed] = {}

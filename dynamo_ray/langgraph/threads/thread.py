@@ -1,4 +1,4 @@
-"""The keys of one thread in the cluster: committing a new head, expiry, and removing garbage."""
+"""Stores one LangGraph thread in the cluster: atomic commits, expiry and garbage collection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _keys_of = lru_cache(maxsize=256)(ThreadKeys)  # each call of the checkpointer n
 
 
 class State(NamedTuple):
-    """A thread's head record and its key's version, which is 0 if the thread does not exist."""
+    """A LangGraph thread's root record (`head`) as read, and its version (0 if absent)."""
 
     head: Head
     version: int
@@ -37,7 +37,7 @@ class State(NamedTuple):
 
     @property
     def is_full(self) -> bool:
-        """Whether the next commit moves entries from the head to pages."""
+        """True if the thread's root record is so large that history must move to other keys."""
         return self.size > paging.FLUSH_BYTES and bool(paging.divide(self.head)[1])
 
 
@@ -70,7 +70,7 @@ class Thread:
         return Snapshot(self.connection, self.keys, head, namespace)
 
     async def reading(self, work: Callable[[State], Awaitable[T]]) -> T:
-        """Return `work(thread's state)`, retrying if a concurrent change outdates the state."""
+        """Read the LangGraph thread and return `work(state)`; retry if the read goes stale."""
         attempts = Attempts(self)
         while True:
             await attempts.next()
@@ -83,10 +83,10 @@ class Thread:
         change: Callable[[Head], Head],
         values: Mapping[BlobRef, bytes] | None = None,
     ) -> State:
-        """Store the large `values`, then compare-and-set the head record to `change(head)`.
+        """Atomically update a LangGraph thread by applying `change` to its root record.
 
-        Returns the thread's state afterwards. The caller must look at it to learn whether the
-        change was made, because a repeated request can conflict with its own first attempt.
+        Stores the large `values` first, then does a compare-and-set. Returns the resulting state.
+        Only that shows whether the change was made, as a retry can conflict with its first attempt.
         """
         flushed, items = paging.flush(state.head, self.keys) if state.is_full else (state.head, {})
         head = change(flushed)
@@ -128,7 +128,7 @@ class Thread:
         return await self.reading(delete)
 
     async def finish_removal(self) -> State:
-        """Delete the keys left by a deletion, prune or copy, and clear the `has_garbage` flag."""
+        """Garbage-collect after a LangGraph thread was deleted, pruned or copied."""
         state = await self.collect_garbage()
         if await self.delete_if_vacant(state):
             return State(self.empty_head(), 0)
@@ -137,7 +137,7 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete the head record of an empty, unused thread with no garbage left; True if done."""
+        """Delete an empty, unused LangGraph thread, after garbage collection. True if deleted."""
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:
             return False
@@ -146,7 +146,7 @@ class Thread:
         return await self.connection.delete_if(self.keys.head, state.version)
 
     async def clean_up(self, state: State) -> State:
-        """Delete the keys that interrupted writers left. Sends no request if there can be none."""
+        """Delete the orphaned keys of interrupted writes, if the thread may have any."""
         if state.head.has_garbage:
             return await self.finish_removal()
         head = state.head
@@ -161,7 +161,7 @@ class Thread:
         return state
 
     async def _renew_data(self, head: Head) -> None:
-        """Extend the TTLs of the thread's data keys, so that they outlive its head record."""
+        """Extend the TTLs of a LangGraph thread's data, so that none expires before the thread."""
         if head.ttl_s is None or not (head.flush_count or head.has_large_values):
             return
         now = runtime.monotonic()

@@ -1,7 +1,7 @@
-"""Stores a `TranscriptChannel` as a full list of messages, from which LangGraph can restore it.
+"""Rebuilds the full message history of a LangGraph `TranscriptChannel` for each checkpoint.
 
-A new channel passes only its latest messages to the checkpointer, so the channel's first run
-accumulates them here. Later runs restore the channel from a list, and it then passes full lists.
+In its first run, such a channel gives the checkpointer only the new messages, but LangGraph needs
+the full list to restore it. A restored channel supplies full lists itself.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Transcripts:
         self._messages: dict[str, list[Any]] = {}
 
     def resolve(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Return the checkpoint with each incremental transcript update expanded to a full list."""
+        """Return the checkpoint with full message lists in place of LangGraph's message deltas."""
         values = {
             # The class is private, so importing it could break with any release.
             name: self._extended(value) if type(value).__name__ == "_TranscriptWrite" else value

@@ -65,7 +65,10 @@ def run(
 
 
 def _outcome(source: bytes, inputs: Inputs | None, budget: Budget) -> tuple[Reply, Any]:
-    """Run or compile a script. Return (reply, key's new state), or raise Refusal or NeedsRead."""
+    """Run a Lua script in a worker process, and return (reply, the key's new state).
+
+    Only compiles the script if `inputs` is None. Raises Refusal or NeedsRead.
+    """
     left_s = MAX_SCRIPT_S - budget.script_s
     if left_s <= 0:
         raise Refusal(STOPPED)

@@ -244,7 +244,10 @@ class NodeServer(Member):
     # ---- incarnations and views
 
     def renew(self) -> None:
-        """Save a new node incarnation id after a failed append, retrying while the disk is full."""
+        """Start saving the new incarnation id that a node needs to resume puts after a log error.
+
+        The save is retried while the disk is full.
+        """
         if not self._renewing:
             self._renewing = True
             self.spawn(self._retry_renew())

@@ -225,7 +225,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Record the states that a partition's snapshot may save, including unlogged writes."""
+        """Note the data that a snapshot may save, so that recovering it is not seen as a bug."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -389,7 +389,10 @@ def has_seen(state: bytes, other: bytes) -> bool:
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
-    """Return whether a key's state `after` has a new version by a writer id with this `prefix`."""
+    """Return whether a node added a version to a key between the states `before` and `after`.
+
+    `prefix` identifies the node: its ids in vector clocks begin with these bytes.
+    """
     seen = decode(before).clock if before else EMPTY
     dots = [version.dot for version in decode(after).versions] if after else []
     return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)
@@ -398,8 +401,7 @@ def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> boo
 def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
     """Return a key's fsynced state, without the parts that the node has garbage-collected since.
 
-    `synced` is the last fsynced state, and `logged` is the latest state in the log. Returns None if
-    nothing remains.
+    `synced` is the last fsynced state, and `logged` the last logged. Returns None if none remains.
     """
     # A node deletes either a whole key or some writer ids from its clock. Writer ids are never
     # reused, so a writer id that is missing from `logged` must have been deleted.

@@ -70,7 +70,7 @@ def test_row_that_only_resembles_a_dynamodb_scan_is_stored_unchanged(
     assert from_text(tmp_path, text, "id").rows == rows
 
 
-def test_load_reports_removed_type_wrappers_also_if_only_one_field_is_stored(
+def test_load_reports_converting_mongodb_extended_json_even_if_only_one_field_is_loaded(
     tmp_path: Path,
 ) -> None:
     written(
@@ -93,7 +93,7 @@ def test_mongodb_extended_json_is_stored_unchanged_if_the_key_field_is_plain_jso
 
 
 @pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
-def test_key_option_must_be_interpreted_the_same_way_for_every_json_row(
+def test_json_row_is_refused_if_its_key_field_has_a_different_structure_than_in_the_first_row(
     tmp_path: Path, key: str, other: Any
 ) -> None:
     for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):

@@ -63,7 +63,7 @@ def test_upgrade_shows_plan_and_progress(dr: Command, fake: FakeCluster) -> None
     assert done.err.endswith("all members of carts run 0.9\n")
 
 
-def test_upgrade_shows_feature_levels_if_the_versions_are_equal(
+def test_upgrade_plan_shows_protocol_levels_to_tell_apart_builds_with_the_same_version(
     dr: Command, fake: FakeCluster
 ) -> None:
     members = tuple(

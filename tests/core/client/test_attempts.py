@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_successful_put_is_resent_for_deduplication_if_a_retry_of_it_is_still_in_flight(
+def test_client_has_the_id_of_a_successful_put_recorded_so_a_pending_retry_adds_no_duplicate(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -165,7 +165,7 @@ def test_successful_put_is_resent_for_deduplication_if_a_retry_of_it_is_still_in
     assert out == [Answered(marked if end == "marked" else DONE)]
 
 
-def test_ids_of_resent_puts_are_recorded_despite_an_invalid_key_in_the_batch() -> None:
+def test_retried_batch_put_is_protected_from_duplicates_even_if_one_key_has_a_bad_context() -> None:
     failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
     attempts, marked = Attempts(THREE, ["c1", "c2"]), PutDone([None, b"L+", b"M+"], failures)
     attempts.start()
@@ -186,7 +186,7 @@ def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refus
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_successful_put_is_not_resent_for_deduplication_if_no_duplicate_can_go_undetected(
+def test_slow_put_returns_on_success_if_it_was_sent_only_once_or_the_reply_is_to_its_retry(
     pool, request_
 ) -> None:
     attempts = Attempts(PUT, pool)
@@ -202,7 +202,7 @@ def test_newly_found_coordinator_is_tried_if_the_first_is_silent() -> None:
     assert attempts.on_silence("c1", ["c2", "c1"]) == [Attempt("c2", PUT_AGAIN)]
 
 
-def test_failed_put_waits_for_the_answer_of_a_silent_coordinator() -> None:
+def test_put_whose_retry_failed_still_waits_for_the_slow_first_coordinator() -> None:
     """c2 reaches no quorum, but c1 may only be paused and may still report success."""
     for last, end in ((DONE, DONE), ("late", None), ("lost", None)):
         attempts = Attempts(PUT, ["c1", "c2"])
@@ -337,7 +337,7 @@ def test_put_that_fails_as_unavailable_is_not_retried_at_a_coordinator_already_t
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_retried_batch_get_flags_a_value_as_degraded_only_if_it_came_in_a_degraded_reply(
+def test_retried_batch_get_reports_per_key_whether_the_read_quorum_was_degraded(
     strict: bool, again: bool
 ) -> None:
     """Older releases flag a whole answer as degraded, rather than single keys.
@@ -366,7 +366,7 @@ def test_third_coordinator_is_tried_if_one_is_silent_and_one_fails() -> None:
 
 
 @pytest.mark.parametrize("last", ["lost", "silent", "late", "unreadable"])
-def test_unanswered_retry_of_a_key_makes_a_put_outcome_unknown_and_a_get_unavailable(
+def test_unanswered_retry_ends_a_put_with_unknown_outcome_and_a_get_as_unavailable(
     last: str,
 ) -> None:
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)

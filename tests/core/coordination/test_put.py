@@ -175,7 +175,7 @@ def test_put_has_an_unknown_outcome_if_one_owner_refuses_it_while_another_may_ye
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_owner_that_refused_the_initial_write_still_counts_toward_w_after_replication() -> None:
+def test_owner_that_refused_a_put_counts_toward_w_once_the_put_is_replicated_to_it() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -185,7 +185,7 @@ def test_owner_that_refused_the_initial_write_still_counts_toward_w_after_replic
     assert put.on_merged(A) == [Done(PutOutcome([clock_of(SECOND)]))]
 
 
-def test_put_sent_to_two_nodes_replicates_the_first_returned_version_to_all_owners() -> None:
+def test_late_reply_to_a_retried_put_has_its_version_replicated_to_all_owners() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -220,7 +220,7 @@ def test_coordinator_tracks_a_fully_replicated_put_until_its_hedged_request_has_
     assert put.on_failure(B, True, AGAIN) == [] and put.closed
 
 
-def test_initial_write_refused_by_an_old_release_is_resent_without_retry_flag() -> None:
+def test_put_is_resent_without_the_retry_flag_to_a_node_too_old_to_accept_the_flag() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -324,7 +324,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_refusal_of_a_retried_put_is_a_definite_failure_only_for_an_invalid_context(
+def test_possibly_applied_put_has_unknown_outcome_unless_its_retry_finds_the_context_invalid(
     code: Code, end: Code
 ) -> None:
     put = new_put()
@@ -497,7 +497,7 @@ def test_fallback_replica_with_a_pending_reply_is_not_reused_for_another_owner()
     assert all(one.outcome.failures for one in effects + put.on_merged(D))
 
 
-def test_timeout_reports_an_owner_and_its_fallback_replica_as_one_copy() -> None:
+def test_timed_out_put_counts_acks_from_an_owner_and_its_fallback_replica_as_one_copy() -> None:
     put = new_put(w=3)
     put.start()
     put.on_minted(A, MINTED)

@@ -554,7 +554,7 @@ def passes(rule: str) -> bool:
 
 
 @pytest.mark.parametrize("rule", BULK_BREAKS)
-def test_bulk_round_scenario_passes_unless_its_rule_is_disabled(
+def test_disabling_any_rule_of_multi_key_paxos_rounds_makes_its_scenario_fail(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
@@ -564,6 +564,6 @@ def test_bulk_round_scenario_passes_unless_its_rule_is_disabled(
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 5])
-def test_write_takes_one_round_trip_except_for_a_new_key_with_over_three_owners(n: int) -> None:
+def test_paxos_write_takes_one_round_trip_unless_the_key_is_new_and_n_exceeds_3(n: int) -> None:
     stage = BulkStage(n)
     assert [takes_one_round_trip(stage) for _ in range(3)] == [n <= 3, True, True]

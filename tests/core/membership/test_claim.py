@@ -27,7 +27,7 @@ def test_equal_nodes_have_equal_shares() -> None:
     assert shares(nodes_in(*"aaaaa"), [ONE] * 5, 256, 3) == [Fraction(768, 5)] * 5
 
 
-def test_share_follows_weight_up_to_one_copy_of_each_partition() -> None:
+def test_replica_count_of_a_node_is_proportional_to_its_weight_up_to_one_per_partition() -> None:
     assert shares(nodes_in(*"aaa"), [ONE, ONE, 2 * ONE], 100, 1) == [25, 25, 50]
     assert shares(nodes_in(*"aaaa"), [ONE, ONE, ONE, 9 * ONE], 100, 2) == [
         *[Fraction(100, 3)] * 3,

@@ -247,7 +247,7 @@ def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
 
 @pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 300), st.sampled_from("pmdfa"))))
-def test_counted_bytes_equal_the_held_bytes_after_any_events(
+def test_memory_accounting_matches_the_stored_data_after_random_writes_and_log_failures(
     events: list[tuple[int, int, str]],
 ) -> None:
     at, runs = node(), 1

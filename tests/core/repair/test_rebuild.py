@@ -275,7 +275,7 @@ def test_rebuild_ignores_a_late_reply_to_a_request_that_already_failed() -> None
         Copied([b"a"], [], 2, True),
     ],
 )
-def test_malformed_page_is_not_merged(page: Copied) -> None:
+def test_rebuild_ignores_a_malformed_batch_of_keys_from_another_replica(page: Copied) -> None:
     world = World(n=2, w=2)
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     assert isinstance(asked, RequestCopy)

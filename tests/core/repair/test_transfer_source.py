@@ -264,7 +264,7 @@ def test_source_alternates_between_its_targets() -> None:
     assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
 
 
-def test_transfers_in_a_large_ring_are_published_in_batches_of_32() -> None:
+def test_ownership_changes_in_a_large_ring_are_announced_in_batches_of_32() -> None:
     requests = {slot: transfer_request(B) for slot in range(50)}
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
     at.run(10)
@@ -370,7 +370,7 @@ def while_another_is_copied() -> World:
     return at
 
 
-def test_copied_partition_takes_writes_while_another_is_copied() -> None:
+def test_partition_accepts_writes_while_its_transfer_waits_for_a_parallel_transfer() -> None:
     at = while_another_is_copied()
     assert not at.nodes[A].source.closed and isinstance(at.put(A, b"new"), Minted)
     at.advance(C)
@@ -407,7 +407,7 @@ def test_transfer_completes_even_if_the_target_has_timed_out_its_session() -> No
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_finished_transfer_is_published_alone_if_a_parallel_transfer_takes_too_long() -> None:
+def test_finished_transfer_changes_ownership_after_a_bounded_wait_for_a_slow_parallel_one() -> None:
     """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
@@ -503,7 +503,7 @@ def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_logged() -> Non
     assert b"late" in at.disks[B][0] and at.published
 
 
-def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_hashed(
+def test_transfer_does_not_commit_until_the_merkle_tree_includes_the_latest_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     at = written_late(world(0))
@@ -539,7 +539,7 @@ def test_partition_accepts_writes_again_if_its_transfer_commit_is_not_answered()
     assert at.owners() == {A} and not at.published
 
 
-def test_reply_to_a_transfer_commit_is_ignored_once_writes_have_resumed() -> None:
+def test_late_transfer_confirmation_is_ignored_once_the_source_accepts_writes_again() -> None:
     """The target lacks the writes since the reopening, so publishing would lose them."""
     at = closed(world())
     at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
@@ -576,7 +576,7 @@ def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any])
     assert at.owners() == {B}
 
 
-def test_unreachable_target_gets_no_offer() -> None:
+def test_transfer_does_not_start_until_its_target_is_reachable() -> None:
     at = world()
     at.away = frozenset({B})
     at.run(20)
@@ -774,7 +774,7 @@ def test_replacement_node_claims_no_partition_until_the_other_owners_learn_of_th
     assert not at.published, "the new owner D does not know the replacement"
 
 
-def test_replacement_node_transfers_no_replica_before_announcing_that_it_owns_it() -> None:
+def test_replacement_node_does_not_hand_off_a_partition_before_it_has_claimed_ownership() -> None:
     at = World(SHARED, {B: [keys(3)]}, transfer_requests={0: transfer_request(D)})
     at.learn(C, View(removals={A: C}))
     for _ in range(5):

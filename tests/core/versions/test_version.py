@@ -52,7 +52,7 @@ def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_state_is_not_classed_as_simple_if_its_clock_is_ahead_of_its_only_version() -> None:
+def test_single_version_fast_path_excludes_a_key_whose_clock_has_seen_a_later_write() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -104,7 +104,7 @@ def test_hiding_expired_values_keeps_live_values_and_tombstones() -> None:
     assert purged(purged(gone)) == purged(gone)
 
 
-def test_digest_is_the_same_whether_a_value_is_purged_or_not() -> None:
+def test_digest_of_a_key_is_unchanged_when_its_expired_value_is_replaced_by_a_hash() -> None:
     held = version(dot("a", 1), b"v")
     assert digest(state(held)) == digest(state(purged(held)))
     assert digest(state(held)) != digest(state(held._replace(payload=b"w")))

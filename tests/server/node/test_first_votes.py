@@ -112,7 +112,9 @@ def test_paxos_vote_is_logged_only_after_a_file_records_that_the_node_has_begun_
     asyncio.run(scenario())
 
 
-def test_transferred_paxos_votes_are_logged_only_after_a_file_marks_the_node_as_a_voter() -> None:
+def test_node_records_on_disk_that_it_is_an_acceptor_before_logging_transferred_paxos_state() -> (
+    None
+):
     async def scenario() -> None:
         registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
         driver_of(registers, []).persist(received)

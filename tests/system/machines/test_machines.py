@@ -118,7 +118,9 @@ def test_each_machine_has_one_node_and_the_head_none(carts: Machines) -> None:
         assert "ray::CoordinatorActor" not in commands or name != "head"
 
 
-def test_head_shows_the_log_of_a_crashed_process_on_another_machine(carts: Machines) -> None:
+def test_logs_command_shows_the_log_of_a_crashed_process_on_another_machine(
+    carts: Machines,
+) -> None:
     pid = pids_of(carts)["n2"]
     carts.hosts["m2"].run(f"kill -ABRT {pid}")
     wait(lambda: is_whole(carts) and pids_of(carts)["n2"] != pid, EQUAL_S, "the restart of n2")
