@@ -99,7 +99,7 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
-    """Yield a restart for each silent member that is not pinned to the Ray node with its disk."""
+    """Yield a restart for each unresponsive member whose disk is now on another Ray node."""
     cluster = info.config.name
     nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}

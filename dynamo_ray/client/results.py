@@ -44,7 +44,7 @@ def written_of(contexts: list[bytes]) -> Iterable[Written]:
 
 
 class ExactFound(NamedTuple, Generic[V_co]):
-    """The result of reading an exact key. For a missing key, `value` is None and `version` is 0.
+    """The result of a linearizable read. For a missing key, `value` is None and `version` is 0.
 
     Each write gives the key a higher version number, so `version` can serve as a fencing token.
     `left_s` is a lower bound on the seconds until the value expires, or None if it never expires.
@@ -68,7 +68,7 @@ class ExactFound(NamedTuple, Generic[V_co]):
 
 
 class ExactWritten(NamedTuple):
-    """The result of a write to an exact key. The next write can pass `version` as `if_version`.
+    """The result of a linearizable write. The next write can pass `version` as `if_version`.
 
     After a delete, `version` is 0, which means that the key does not exist.
     """

@@ -21,7 +21,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return `stored` with `follow_machines` updated from the arguments of `start` or from Ray."""
+    """Return the saved configuration `stored`, with the `follow_machines` setting to start with."""
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.

@@ -1,4 +1,4 @@
-"""Reads stored shared values for the code that handles all keys alike: gets, scans and dumps."""
+"""Decodes and merges stored CRDTs (shared sets, dicts and flags) for gets, scans and dumps."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def unpacked(field: Field) -> Any:
 
 
 def merged_payload(payloads: Iterable[bytes]) -> bytes:
-    """Merge the siblings of a shared value into one payload, which is valid under any key."""
+    """Merge encoded states of a CRDT into one, which can also be stored under another key."""
     return encode(merge(map(decode, payloads)))
 
 
 def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
-    """Return `siblings`, with those of a shared set, dict or flag merged into one, which is first.
+    """Merge the CRDT states among `siblings`. Return the merged value, then the other siblings.
 
-    The merged value is valid under any key. The siblings are returned unchanged if one of them is
+    The merged value may be copied to any key. The siblings are returned unchanged if one of them is
     damaged or has a newer format, or if the merged value would be longer than `max_bytes`.
     """
     shared = [sibling for sibling in siblings if is_shared(sibling.value)]
@@ -70,7 +70,7 @@ def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tu
 
 
 def check_plain(values: Sequence[bytes], is_delete: bool = False) -> None:
-    """Raise WrongTypeError if `values`, which a plain write would replace, are a shared value."""
+    """Raise WrongTypeError if a put or delete would overwrite a CRDT (the key's `values`)."""
     # A plain sibling among them means that an addition has hit a plain key. A put repairs that.
     if values and all(map(is_shared, values)):
         advice = (

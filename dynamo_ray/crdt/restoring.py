@@ -1,4 +1,4 @@
-"""Compares and rewrites shared values for a restore from a backup."""
+"""Compares and rewrites CRDTs (shared sets, dicts and flags) when a backup is restored."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class SavedValue(NamedTuple):
 
 
 def saved_value(versions: Sequence[Version]) -> SavedValue | None:
-    """Return the shared value in these versions, or None unless all of them hold a readable one."""
+    """Merge a key's versions into one CRDT. Return None unless every version is a valid CRDT."""
     if not versions or not all(is_shared(one.payload) for one in versions):
         return None
     try:

@@ -1,7 +1,7 @@
 """Identifies the Ray task that the calling thread is running, without importing Ray.
 
-Ray shows only one kind of repetition: a task that it runs again keeps its id. Wherever Ray can
-repeat work under a new id, the caller is warned.
+A retried task keeps its id, which is the only way to recognise repeated work. The caller gets a
+warning in situations where Ray could repeat the work under a new id.
 """
 
 from __future__ import annotations

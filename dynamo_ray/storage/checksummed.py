@@ -1,8 +1,7 @@
 """Reads and atomically writes small checksummed files, such as IDENTITY and MANIFEST.
 
-A file is written under a temporary name, synced and renamed, so a reader sees either the old or the
-new content. In an object store it is written directly, because writes there are already atomic and
-a rename would need permission to delete.
+A file is written under a temporary name, synced and renamed. In an object store it is written
+directly, because writes there are already atomic and a rename would need permission to delete.
 """
 
 from __future__ import annotations

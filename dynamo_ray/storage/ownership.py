@@ -1,8 +1,7 @@
 """Checks whether a node may open a data directory, and inspects directories without opening them.
 
-A directory belongs permanently to the node named in its IDENTITY file, and a lock file restricts it
-to one process at a time. Another node, or a release that is too old to read the directory, gets an
-error before any data is changed.
+A directory belongs permanently to the node named in its IDENTITY file, and is locked by one process
+at a time. Another node, or a release too old to read it, gets an error before any data is changed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Reads and writes the file PUTS, which keeps put ids when the log is deleted to free disk space.
 
-A node recognises a retried put by its put id (rule known-outcomes). After a restart, it normally
-reads the recent put ids from old log segments, which are kept for that purpose. When disk space is
-low, those segments are deleted early, and their put ids are saved in this much smaller file.
-
-A damaged file is treated as empty. Older releases ignore the file.
+A node recognises a retried put by its id (rule known-outcomes), and keeps old log files to reload
+recent ids after a restart. When disk space is low, it saves the ids in this much smaller file
+instead. A damaged file is treated as empty. Older releases ignore the file.
 """
 
 from __future__ import annotations

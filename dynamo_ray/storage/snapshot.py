@@ -77,9 +77,8 @@ def list_snapshots(disk: Disk) -> list[int]:
 class SnapshotWriter:
     """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
-    This may run in another thread while the node keeps accepting writes. Every change that the
-    snapshot includes must be in the log before `finish` is called. I/O errors raise
-    SnapshotFailedError.
+    This may run in another thread while the node accepts writes. Every change in the snapshot must
+    be logged before `finish` is called. I/O errors raise SnapshotFailedError.
     """
 
     _disk: Disk

@@ -110,7 +110,7 @@ class Store:
 
     @property
     def starts_segment(self) -> bool:
-        """Whether the next append will create a new segment, which takes several fsyncs."""
+        """Whether the next append will create a new log file, which takes several fsyncs."""
         return self._ready.starts_segment
 
     @property
@@ -219,7 +219,7 @@ class Store:
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The node's incarnation id from before this startup, or b"" once a new id is saved."""
+        """The incarnation id of the node's previous run, or b"" once this run has saved its own."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:

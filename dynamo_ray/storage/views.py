@@ -1,8 +1,7 @@
 """Reads and writes the file VIEW, in which a node saves its latest view of the cluster.
 
-When a node changes the ring entry of a replica that it owns, it saves the view before gossiping the
-change (rule single-writer). If the file is damaged, the node ignores it and learns the view again
-from the other nodes.
+A node that changes the ring entry of a replica it owns saves the view before gossiping it (rule
+single-writer). If the file is damaged, the node relearns the view from the other nodes.
 """
 
 from __future__ import annotations

@@ -178,7 +178,7 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id, remote clock in ms) if a new request can be written at once.
+        """Return (last call id, remote clock in ms), which are needed to send a request directly.
 
         Returns None if the connection is closed, or if the request would have to be queued.
         """
@@ -203,7 +203,7 @@ class Connection(LendableConnection):
         return self._calls.last
 
     def limit_calls(self, after: int, timeout_s: float) -> None:
-        """Give a timeout to the unanswered calls that C code has registered since call `after`."""
+        """Set a timeout on the pending calls with ids above `after`, which the C fast path sent."""
         for call in takewhile(after.__lt__, reversed(self._waiting)):
             if self._calls.limit(call, self._clock() + timeout_s):
                 self._set_timer(timeout_s)

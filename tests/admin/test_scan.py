@@ -92,7 +92,7 @@ def test_replica_flagged_incomplete_does_not_count_toward_the_scan_quorum(tmp_pa
     run(scenario())
 
 
-def test_node_that_rejoins_is_used_for_the_next_partition(
+def test_scan_uses_a_restarted_node_again_for_the_next_partition(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dynamo_ray.admin.node_connections.RECONNECT_S", 0.0)

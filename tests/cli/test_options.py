@@ -126,7 +126,7 @@ def test_empty_folder_argument_means_current_folder(
     assert f"data in {Path()}" in dr("start", "--data-dir", "", "--dry-run").err
 
 
-def test_error_names_empty_argument(dr: Command) -> None:
+def test_error_message_says_which_argument_is_empty(dr: Command) -> None:
     done = dr("backup", "create", "")
     assert done.code == 2 and "Invalid value for 'URI': must not be empty" in done.err
 

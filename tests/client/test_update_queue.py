@@ -130,7 +130,7 @@ def test_new_update_does_not_overtake_a_waiting_one() -> None:
     run_scenario(scenario)
 
 
-def test_update_gets_the_per_key_lock_if_the_holder_releases_just_before_it_queues() -> None:
+def test_update_does_not_miss_a_lock_release_that_happens_just_before_it_starts_to_wait() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         following = UpdateLock(turns, b"hot")

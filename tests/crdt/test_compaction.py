@@ -50,11 +50,11 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_id_reservation_ignores_dots_that_only_mark_a_duplicate_put(written, dot):
+def test_crdt_item_id_is_never_taken_from_the_dot_of_a_duplicate_put(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_set_add_reserves_a_new_id_if_compaction_erased_its_first_reservation(copies):
+def test_set_add_asks_for_a_new_item_id_if_compaction_erased_the_first_one(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -80,7 +80,7 @@ def test_set_item_stays_removed_even_if_its_add_request_was_applied_twice(copies
     assert copies.shows(2) == set()
 
 
-def test_set_item_is_stored_once_even_if_two_nodes_gave_its_addition_a_dot(copies, either_way):
+def test_set_item_is_stored_once_even_if_its_add_is_retried_on_another_node(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.mint(call.request, 0)
     call.answer(copies.mint(call.request, 1, again=True)[0])
@@ -92,9 +92,7 @@ def test_set_item_is_stored_once_even_if_two_nodes_gave_its_addition_a_dot(copie
 # ---- reservations stay unseen
 
 
-def test_set_add_survives_a_compaction_between_getting_its_dot_and_writing_its_item(
-    copies, either_way
-):
+def test_set_add_is_not_lost_if_the_set_is_compacted_while_it_is_in_progress(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
     compact_at(copies, 0)
@@ -102,7 +100,7 @@ def test_set_add_survives_a_compaction_between_getting_its_dot_and_writing_its_i
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_added_set_item_survives_compaction_even_if_its_id_reservation_was_applied_twice(
+def test_set_add_survives_compaction_even_if_its_request_for_an_item_id_was_applied_twice(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -116,7 +114,7 @@ def test_added_set_item_survives_compaction_even_if_its_id_reservation_was_appli
     assert copies.shows(1, 2) == {"milk"}
 
 
-def test_set_add_survives_clock_pruning_between_getting_its_dot_and_writing_its_item(
+def test_set_add_is_not_lost_if_the_vector_clock_is_pruned_while_it_is_in_progress(
     copies, either_way
 ):
     copies.run(copies.set.add("eggs"))
@@ -142,7 +140,7 @@ def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies
     assert len(part.seen) == 1
 
 
-def test_ids_reserved_by_unfinished_set_adds_are_kept_until_vector_clock_pruning(copies):
+def test_metadata_of_abandoned_set_adds_is_kept_until_the_vector_clock_is_pruned(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -245,7 +243,7 @@ def test_crdt_metadata_does_not_grow_with_node_restarts_if_the_vector_clock_is_p
     assert copies.shows(0) == {"kept"}
 
 
-def test_known_limitation_compaction_paused_across_clock_pruning_resurrects_a_removed_item(copies):
+def test_known_limitation_removed_item_returns_if_a_call_stalls_until_the_clock_is_pruned(copies):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))
@@ -258,7 +256,9 @@ def test_known_limitation_compaction_paused_across_clock_pruning_resurrects_a_re
     assert copies.shows(0) == {"milk"}
 
 
-def test_known_limitation_backup_older_than_clock_pruning_resurrects_a_removed_item(copies):
+def test_known_limitation_removed_item_returns_if_a_backup_is_merged_after_the_clock_is_pruned(
+    copies,
+):
     copies.run(copies.set.add("milk"))
     backup = copies.states[0]
     copies.restart(0)

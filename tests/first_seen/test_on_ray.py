@@ -156,7 +156,7 @@ def urls_of(dataset):
     return sorted(row["url"] for row in dataset.take_all())
 
 
-def test_drop_seen_gives_the_same_keys_in_every_pass(cluster, data, tmp_path):
+def test_deduplicated_dataset_has_the_same_keys_each_time_it_is_executed(cluster, data, tmp_path):
     def die_once(rows):
         if not (tmp_path / "died").exists():
             (tmp_path / "died").touch()

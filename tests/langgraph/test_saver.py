@@ -103,7 +103,7 @@ def test_interrupt_in_a_subgraph_resumes_and_deletion_leaves_no_key(saver):
 
 
 @pytest.mark.extended
-def test_channel_value_of_40_mb_is_kept_without_rewriting_by_steps_that_do_not_change_it(saver):
+def test_graph_steps_do_not_rewrite_a_large_unchanged_value(saver):
     class State(TypedDict):
         file: bytes
         small: str
@@ -146,7 +146,7 @@ def test_step_with_many_parallel_tasks_stores_all_writes_in_few_requests(saver):
 
 
 @pytest.mark.extended
-def test_reading_a_thread_costs_one_get_and_listing_reads_each_page_once(saver):
+def test_latest_checkpoint_costs_one_get_and_listing_reads_the_history_only_once(saver):
     graph = counting(saver, 150)
     graph.invoke({"count": 0}, on())
     pages = [key for key in asyncio.run(stored_keys(saver)) if b"/page/" in key]
@@ -195,7 +195,9 @@ def test_delta_channel_survives_prune_copy_and_the_deletion_of_runs(
     assert asyncio.run(leftovers(saver)) == []
 
 
-def test_missing_page_or_value_is_reported_instead_of_an_empty_state(saver, client, monkeypatch):
+def test_reading_a_thread_with_missing_data_raises_instead_of_returning_an_empty_state(
+    saver, client, monkeypatch
+):
     monkeypatch.setattr(paging, "FLUSH_BYTES", 1)
     graph = chain(saver, "a", "b", state=delta_log())
     graph.invoke({"log": []}, on())
@@ -253,7 +255,9 @@ def test_checkpointer_can_be_copied_and_pickled(saver):
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_transcript_channel_holds_the_same_messages_as_in_memory(saver, durability):
+def test_transcript_channel_gives_the_same_history_as_with_langgraphs_in_memory_saver(
+    saver, durability
+):
     class State(TypedDict):
         messages: Annotated[list, TranscriptChannel]
 
@@ -335,7 +339,7 @@ def test_store_with_a_blocking_client_shares_items_between_langgraph_threads(sav
 
 
 @pytest.mark.timeout(60)
-def test_blocking_invocations_in_a_row_wait_for_no_timer(saver, monkeypatch):
+def test_consecutive_synchronous_graph_runs_start_without_delay(saver, monkeypatch):
     monkeypatch.setattr("dynamo_ray.langgraph.activity.GAP_S", 100)
     _kept_alive = Activity.of(saver._threads.named("t"))
     for _ in range(2):

@@ -136,7 +136,7 @@ def test_state_changes_are_recorded_with_time() -> None:
     assert [run.state for run in history.runs["n2"]] == ["up"]
 
 
-def test_node_that_was_only_unreachable_shows_no_recovery() -> None:
+def test_node_that_returns_without_a_restart_is_not_shown_as_recovering() -> None:
     history = _history(
         sample(1.0, node("n1", recovery={"seconds": 9.0})),
         sample(2.0, node("n1", state="down", pid=0, incarnation="")),

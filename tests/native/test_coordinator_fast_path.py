@@ -450,7 +450,7 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
 
 
 @compiled
-def test_overwritten_value_does_not_reappear_if_its_first_replica_was_slow(clock: Clock) -> None:
+def test_put_handed_from_c_to_python_does_not_resurrect_an_overwritten_value(clock: Clock) -> None:
     """When the fast path hands over a put, the slow path must know of the mint already sent."""
 
     async def scenario() -> None:

@@ -159,7 +159,7 @@ def test_log_segment_is_read_only_up_to_the_size_limit(
     assert last.stat().st_size == size + 1000, "the segment must not be truncated"
 
 
-def test_sparse_file_can_be_read_only_in_parts(tmp_path: Path) -> None:
+def test_reading_all_of_a_huge_sparse_file_fails_but_reading_a_range_works(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "node")
     disk.write("hollow", [b"x"])
     os.truncate(tmp_path / "node" / "hollow", TERABYTE)

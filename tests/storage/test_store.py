@@ -103,7 +103,9 @@ def _records(
     ]
 
 
-def test_store_closed_without_any_write_recovers_as_complete(disk: Disk) -> None:
+def test_recovery_suspects_no_data_loss_if_the_store_was_closed_without_any_write(
+    disk: Disk,
+) -> None:
     store, _ = recovered(disk)
     store.close()
     store.close()
@@ -152,7 +154,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_reports_overwrites_that_were_logged_before_the_snapshot() -> None:
+def test_recovery_calls_the_overwrite_callback_even_for_records_older_than_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -220,7 +222,7 @@ def test_recovery_finds_the_newest_state_of_keys_written_during_a_snapshot() -> 
     assert found.maps[0] == {b"k": b"three"} and found.complete
 
 
-def test_damaged_log_covered_by_a_snapshot_restores_no_old_state() -> None:
+def test_damage_to_the_log_before_a_snapshot_does_not_bring_back_old_values() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -254,7 +256,7 @@ def test_damaged_log_covered_by_a_snapshot_restores_no_old_state() -> None:
         ("memory", "boot 2", True, True),
     ],
 )
-def test_durability_level_reboot_and_clean_stop_decide_if_a_log_counts_as_complete(
+def test_whether_recovery_suspects_data_loss_depends_on_durability_reboot_and_clean_shutdown(
     durability: str, boot: str, is_closed: bool, complete: bool
 ) -> None:
     disk = MemoryDisk()
@@ -332,7 +334,7 @@ def test_earlier_clean_shutdown_does_not_hide_the_loss_of_later_appends() -> Non
     assert looked_at(left, boot_id="boot 2").doubted == EVERY
 
 
-def test_log_still_counts_as_complete_after_restarts_without_any_write() -> None:
+def test_recovery_suspects_no_data_loss_after_restarts_without_any_write() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])

@@ -307,7 +307,7 @@ def test_ping_overtakes_queued_messages(on_one_loop: Any, new_pair: Any) -> None
         pair.carry()
 
 
-def test_server_stops_reading_if_its_replies_are_not_accepted(
+def test_server_stops_reading_requests_while_its_send_buffer_is_full(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     """Replies are never dropped, so the server limits its buffer by not reading more requests."""

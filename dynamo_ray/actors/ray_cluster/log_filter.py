@@ -1,8 +1,7 @@
 """Suppresses two Ray warnings that would mislead a user who starts a cluster.
 
-One appears when a member dies, and suggests the out-of-memory killer as the cause. It is needless,
-because Ray restarts the member and clients are unaffected. The other warns of many worker processes
-on a small machine, which is normal because each member is a process.
+One suggests the out-of-memory killer when a member dies, though Ray restarts it and clients are
+unaffected. The other warns of many worker processes, which is normal: each member is a process.
 """
 
 from __future__ import annotations

@@ -229,8 +229,7 @@ class BackgroundLoop:
 class _PausingLoop(BackgroundLoop):
     """A background loop that pauses between client calls, for a process that uWSGI may fork.
 
-    Such a fork skips Python's fork hooks, so the child hangs if another thread held the GIL or was
-    waiting for it.
+    uWSGI skips Python's fork hooks, so the child hangs if another thread held or awaited the GIL.
     """
 
     def __init__(self, process: _Process, coordinates: bool) -> None:

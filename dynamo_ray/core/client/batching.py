@@ -47,7 +47,7 @@ class BatchQueue(Generic[R]):
 
     @property
     def opens_at(self) -> float:
-        """The earliest time to send the next batch, or infinity until a request is answered."""
+        """The earliest time to send the next batch; infinity while too many are in flight."""
         policy = self._policy
         if len(self.in_flight) >= policy.max_in_flight:
             return math.inf

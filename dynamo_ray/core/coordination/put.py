@@ -2,9 +2,8 @@
 
 A node counts towards W once it has persisted the version. The copy for an unresponsive or
 overloaded owner goes to a stand-in (fallback replica), which counts towards W unless the put is
-strict (Dynamo §4.5, §4.6). If there is no stand-in, the put keeps trying the owner until the
-deadline. An owner that is already suspected gets a strict put only if the other owners do not
-suffice.
+strict (Dynamo §4.5, §4.6). Without a stand-in, the owner is retried until the deadline. An owner
+that is already suspected gets a strict put only if the other owners do not suffice.
 
 A put is reported as failed only if no node can have applied it. Otherwise it is reported as
 successful or as "outcome unknown" (rule known-outcomes).
@@ -104,9 +103,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Withdraw this batch of puts from `node`, because a ring change separated its keys.
+        """Withdraw this batch of puts from `node`, because its keys no longer share their owners.
 
-        Return True if the batch can now be regrouped by owners: no other node is applying it.
+        Return True if no other node is applying the batch, so that it can be regrouped by owners.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -210,7 +209,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the healthy nodes that can store the put, adding fallback replicas only up to W."""
+        """Count the healthy owners, plus as many usable fallback replicas as needed to reach W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners

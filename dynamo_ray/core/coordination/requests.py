@@ -96,10 +96,10 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return new batches that retry the refused puts of `group`, preferably at another node.
+        """Return new batches that retry the puts that a node refused, preferably at another node.
 
-        `outcome` has the first node's result for each put, and `slow` holds nodes to try last. Only
-        a partly refused batch is retried here: if all or no puts were refused, return [].
+        `outcome` has the result of each put in the batch `group`, and `slow` holds nodes to try
+        last. Returns [] unless some puts, but not all, were refused.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

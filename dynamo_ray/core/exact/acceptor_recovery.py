@@ -1,12 +1,12 @@
-"""Recovers an acceptor's Paxos state (its votes on exact keys) after its node or disk was lost.
+"""Recovers an acceptor's Paxos state (its votes) after its node or disk was lost.
 
-The recovering acceptor takes a new acceptor id, and copies all registers from enough other owners
-to overlap with every majority. Those owners first store the new acceptor id, so that delayed votes
-of the lost node no longer count. It then logs the registers and starts to vote.
+The recovering acceptor takes a new acceptor id, and copies each key's Paxos state from enough other
+owners to overlap with every majority. Those owners first store the new id, so that delayed votes of
+the lost node no longer count. The acceptor then logs the state and starts to vote.
 
-A node that has lost its view may begin this for a slot that it has given away, and its new id would
-stop the real owner from voting. So the first to store an id is a voting owner with the same epoch,
-unless N = 1 or an operator has accepted a loss.
+A node that has lost its membership view may try to recover a replica that it no longer owns, and
+its new id would stop the real owner from voting. So a voting owner with the same version of the
+owner list must store the id first, unless N = 1 or an operator has accepted data loss.
 
 If too many other owners have lost their votes too, the recovering acceptor waits until an operator
 accepts the data loss, and then merges what remains. With N = 1 there is no other owner, so it asks
@@ -58,7 +58,7 @@ Page = RecoveredRegisters
 
 
 class Recovery:
-    """The registers that a recovering acceptor has collected for one partition."""
+    """The Paxos state of one partition that a recovering acceptor has copied from other nodes."""
 
     def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
         self.acceptor_ids = acceptor_ids
@@ -74,9 +74,9 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Merge other nodes' backups of Paxos state, except those older than a tombstone removal.
+        """Merge the Paxos state left over from transfers, unless it could revive deleted keys.
 
-        `own` is this node's high-water mark of removed tombstones.
+        A copy is skipped if its GC watermark is behind another copy's, or this node's (`own`).
         """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):
@@ -274,7 +274,7 @@ class VoteRecovery:
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, recovery: Recovery) -> PersistVotes:
-        """Rebuild lost votes from the registers that survive, accepting that writes may be lost."""
+        """Rebuild a partition's Paxos state from the surviving copies, which may lack writes."""
         assert self._may_lose(partition)
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]

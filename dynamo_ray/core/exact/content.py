@@ -1,4 +1,4 @@
-"""The content of an exact key, and the pure function that applies an operation to it.
+"""The content of a linearizable key, and the pure function that applies an operation to it.
 
 Besides the value, the content stores the ids and results of recent writes, so that a retry gets the
 same result and is not applied twice. An id is kept until its client reports the write as finished,
@@ -58,7 +58,7 @@ class ExactOperation(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of an operation on an exact key: a status, the key's version number and value.
+    """The result of a linearizable operation: its outcome, and the key's version number and value.
 
     The outcome is None if the operation was refused as too old to be checked for duplicates.
     """
@@ -103,7 +103,7 @@ class Content(NamedTuple):
 
 
 def decode_content(data: bytes) -> Content:
-    """Decode an exact key's content; b"" gives an empty one. Raises struct.error if truncated."""
+    """Decode a linearizable key's content (empty for b""). Raises struct.error if truncated."""
     if not data:
         return Content()
     flags, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(data)
@@ -117,12 +117,12 @@ def has_value(content: bytes) -> bool:
 
 
 def shown_version(content: bytes) -> int:
-    """Return an exact key's version number from its encoded state, or 0 if it has no value."""
+    """Return the version number in a linearizable key's `content`, or 0 if it has no value."""
     return int(HEAD.unpack_from(content)[1]) if has_value(content) else 0
 
 
 def history_of(content: bytes) -> tuple[bytes, int]:
-    """Return (highest operation id seen, version number) from an exact key's encoded content."""
+    """Return (highest operation id seen, version number) from a linearizable key's `content`."""
     if not content:
         return NO_ID, 0
     _, version, _, _, latest, count = HEAD.unpack_from(content)
@@ -132,7 +132,7 @@ def history_of(content: bytes) -> tuple[bytes, int]:
 
 
 def lifetime_of(content: bytes) -> tuple[int, bytes]:
-    """Return an exact key's TTL in ms (0 if none), and the id of the write that set the TTL."""
+    """Return a linearizable key's TTL in ms (0 if none), and the id of the write that set it."""
     if not content or not content[0]:
         return 0, NO_ID
     ttl_ms, since = LIFETIME.unpack_from(content)
@@ -155,7 +155,7 @@ def lifetime_end_ms(ttl_ms: int, has_no_margin: bool) -> int:
 
 
 def last_write_ms(content: bytes) -> int:
-    """Return the timestamp in ms of the last write to an exact key, given its encoded content."""
+    """Return the time in ms of the last write to a linearizable key, given its encoded content."""
     _, _, _, _, forgotten, count = HEAD.unpack_from(content)
     if not count:
         return int(TIME.unpack_from(forgotten)[0])
@@ -163,7 +163,10 @@ def last_write_ms(content: bytes) -> int:
 
 
 def remaining_ms(before: Content, after: Content, age_ms: int) -> int:
-    """Return the rest of a key's TTL after a write, or 0 for none. `age_ms` is that of `before`."""
+    """Return the TTL that remains once a write has changed a key from `before` to `after`.
+
+    `age_ms` is the elapsed part of the old TTL. Returns 0 if the key does not expire.
+    """
     passed_ms = age_ms if after.since == before.since else 0
     return max(1, after.ttl_ms - passed_ms) if after.ttl_ms else 0
 
@@ -273,7 +276,7 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
 
 
 def pruned(content: Content) -> Content:
-    """Return an exact key's content without the ids of writes that have finished or are too old."""
+    """Drop the ids of finished or old writes, which a key's `content` keeps to detect retries."""
     if len(content.done) <= ENTRY.size:
         return content
     rows = list(ENTRY_TIMES.iter_unpack(content.done))

@@ -50,7 +50,7 @@ class Compactor:
 
     @property
     def is_wanted(self) -> bool:
-        """True if the feature that removes tombstones while an owner is down is needed, but off."""
+        """True if compaction (tombstone removal with an owner down) is needed but not enabled."""
         return not self.is_enabled and (self._is_asked or bool(self._acceptor.cutoffs))
 
     def on_ring(self, ring: Ring) -> None:

@@ -1,21 +1,18 @@
-"""Decides when to remove what exact keys leave behind: expired values, tombstones and promises.
+"""Schedules garbage collection of linearizable keys: expired values, tombstones, Paxos promises.
 
-    changed register ──► index by due time ──► queue of its partition ──► `Remover`
+    changed key ──► index by due time ──► queue of its partition ──► `Remover`
     (or one found at startup, or after a transfer)
 
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
-no longer be retried. A value without a lifetime is in no index, and costs nothing.
+no longer be retried. A value without a TTL is in no index, and costs nothing.
 
-A busy node leaves a short expired value until its tombstone can be removed at once, which saves a
-Paxos round. It also collects a partition's keys together, as each removal logs its GC watermark.
+To save a Paxos round, a busy node keeps a small expired value until its tombstone could be removed
+too. It also batches keys by partition, as each removal logs the partition's GC watermark.
 
-The partition's first reachable owner does this work. The other owners wait longer before they do
-the same, in case the first one lacks the key or has failed.
+The partition's first reachable owner does this work. The others step in later, in case it lacks the
+key or has failed. If an owner blocks tombstone removal for long, a compaction bypasses that owner.
 
-If an owner keeps tombstones from being removed for a while, a compaction removes them without it.
-
-The work is done in short steps. Their size grows with the number of clients' operations, so that
-removal keeps up with writes however busy the node is.
+The work runs in short steps that grow with the client load, so that removal keeps up with writes.
 """
 
 from __future__ import annotations
@@ -140,7 +137,10 @@ class GarbageCollector:
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
-        """Start due compactions, which remove tombstones during an outage or clean up after it."""
+        """Start the compactions that are due.
+
+        They remove tombstones while an owner is down, and run again to clean up once it is back.
+        """
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
             self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)

@@ -69,7 +69,7 @@ class Layout:
     def takers(self, partners: Row) -> int:
         """Return a bitmask of the nodes that may co-own a partition with the nodes `partners`.
 
-        Only the best available class qualifies: in another zone, on another machine, or any other.
+        These are the nodes in other zones; if none, those on other machines; if none, all others.
         """
         found = self._takers.get(partners, 0)
         if not found:

@@ -1,8 +1,7 @@
-"""Computation of the current ring from the cluster config and a view.
+"""Computes the current ring from the cluster config and a membership view.
 
-The computation starts with the cluster config's initial ring, applies the slots that have moved,
-and then gives the slots of each replaced node to its replacement. It is deterministic, so members
-with the same view compute the same ring.
+It starts with the initial ring, applies the moves of slots (partition replicas), and gives each
+replaced node's slots to its replacement. Members with the same view compute the same ring.
 
 Merging views that have diverged can leave a partition with the same owner twice, or a slot whose
 owner was removed. Every member resolves such conflicts in the same way.
@@ -27,7 +26,7 @@ from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 
 @dataclass(frozen=True)
 class Placement:
-    """A view and the ring computed from it. `founded` is the cluster's initial ring."""
+    """A membership view and the ring computed from it. `founded` is the cluster's initial ring."""
 
     config: ClusterConfig
     view: View

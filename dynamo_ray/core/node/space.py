@@ -3,8 +3,7 @@
 A snapshot lets the node delete its old log, but needs space while it is written. The *reserve* is
 enough space for one snapshot of every node that shares the disk. When free space falls below the
 reserve, the node refuses new data from clients. Below half the reserve, it also refuses values from
-other nodes. To avoid both, a node takes a snapshot early when its log grows too large for the
-remaining space.
+other nodes. To avoid both, it takes a snapshot early if its log is too large for the space left.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """A sorted index of a node's keys, for range requests and partition scans.
 
-Each partition has its own sorted list of keys, and a range request merges all the lists. They are
-built at the first such request, a few partitions at a time so that the event loop is not blocked.
-Later writes keep them up to date.
+Each partition has a sorted list of keys; a range request merges them. They are built on first use,
+a few at a time so that the event loop is not blocked. Later writes keep them up to date.
 """
 
 # Keys are inserted even while a query is being paged. Otherwise the query could miss a key that a

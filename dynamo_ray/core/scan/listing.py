@@ -1,8 +1,7 @@
-"""Lists a partition's exact (linearizable) keys, without values, by merging its owners' pages.
+"""Lists a partition's linearizable keys, without values, by merging its owners' listings.
 
-A write is acknowledged only after a majority of owners has accepted it, so reading from any
-majority finds every acknowledged key. An owner that may have lost data does not count towards that
-majority.
+A majority of owners has accepted each acknowledged write, so any majority has every such key. An
+owner that may have lost data does not count towards the majority.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class ExactRow(NamedTuple):
 
 @value
 class Unsupported:
-    """Returned in place of a page if the node's release does not support the request."""
+    """The result of asking for a list of keys from a node whose release is too old for that."""
 
 
 @value

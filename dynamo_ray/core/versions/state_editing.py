@@ -92,7 +92,7 @@ def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
 
 
 def with_sibling(state: bytes, delta: bytes) -> bytes | None:
-    """Return `state` with the only version of the state `delta` added as a new sibling.
+    """Merge `delta`, which holds one new version, into a key's encoded `state` as a sibling.
 
     This is a shortcut for the most common merge. Return None if a full merge is needed.
     """

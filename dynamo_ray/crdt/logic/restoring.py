@@ -1,6 +1,6 @@
-"""The value with which a restore overwrites a shared value.
+"""Builds the CRDT state that resets a shared set, dict or flag to its contents in a backup.
 
-The backup's entries get new ids, because earlier removals may cover the old ids. The value's causal
+The backup's entries get new ids, because earlier removals may cover the old ids. The state's causal
 context covers all current entries, so a late copy or compaction cannot bring those back.
 """
 
@@ -16,7 +16,7 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
 def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
     """Return a CRDT state that replaces `current` with `entries`, and the dot to store it under.
 
-    The key must never have had the writer id `writer`, from which the entries' new ids are derived.
+    `writer` must be a writer id that is new to this key, as the entries' ids are derived from it.
     """
     parts = {one: Part(part.seen) for one, part in current.parts.items()}
     dot = Dot(writer, 2 + len(entries) // BLOCK)

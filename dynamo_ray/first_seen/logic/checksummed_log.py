@@ -1,11 +1,10 @@
-"""The state machine that keeps a coordinator from answering out of a damaged log.
+"""Checks the log of a `first_seen` set against a checksum, so that damage causes no wrong answer.
 
     read the checksum ─► load the log, and compare ─► append ─► store the new checksum ─► answer
 
-A log alone cannot show that its last segments are missing, or that a digest has changed. So an
-answer is held back until the checksum record covers the segments that it was computed from. Storing
-a checksum record overlaps with appending the next segment. See the rule checksummed-sets in
-docs/internals/invariants.md.
+A log alone cannot show that it was truncated or altered. So the coordinator delays each answer
+until a separately stored checksum covers the entries that the answer depends on. The next append
+may run meanwhile. See the rule checksummed-sets in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class _Held(NamedTuple):
 
 
 class ChecksummedLog:
-    """A coordinator's checksum-verified copy of a `first_seen` set stored under `prefix`."""
+    """A coordinator's checksum-verified copy of the deduplication set stored under `prefix`."""
 
     def __init__(self, prefix: bytes, id_version: int, value_bytes: int) -> None:
         self.prefix = prefix
@@ -128,7 +127,7 @@ class ChecksummedLog:
         return self._ready(self._log.on_appended(is_stored))
 
     def on_failed(self, refusal: Refused) -> list[Reply[Respond]]:
-        """Refuse the waiting requests, because a Read, Append or ReadChecksum has failed."""
+        """Return error replies for the waiting requests, after a failed read or log append."""
         self._probe, self._is_reading_record = None, False
         return [*self._ready(self._log.on_failed(refusal)), *self._refuse_held(refusal)]
 
@@ -152,7 +151,7 @@ class ChecksummedLog:
         return [reply for one in held for reply in self._ask(one.waiter)]
 
     def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
-        """Handle a checksum put's result (None: conflict). Return the replies now safe to send."""
+        """Return the replies that a checksum write has unblocked. `version` is None on conflict."""
         assert self._writing is not None
         record, self._writing = self._writing, None
         if version is None:
@@ -189,7 +188,7 @@ class ChecksummedLog:
         self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
     def _ready(self, replies: list[Reply[Waiter[Respond]]]) -> list[Reply[Respond]]:
-        """Return the replies to send now. Results wait until the log's checksum has been stored."""
+        """Return the `replies` to send now; hold back results until the log's checksum is saved."""
         ready = []
         for reply in replies:
             if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:

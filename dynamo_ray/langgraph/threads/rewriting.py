@@ -1,7 +1,7 @@
-"""Operations that replace a thread's contents: deleting, pruning and copying.
+"""Operations that replace a LangGraph thread's contents: deleting, pruning and copying.
 
-Each takes effect with one commit, which also records that there is garbage. So an interrupted
-operation has either happened or not, and the thread's next run deletes the garbage.
+Each takes effect with one atomic commit, which also flags the thread as having unused keys. If the
+operation is interrupted before it has deleted those keys, the thread's next run deletes them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def prune(thread: Thread, select: Selection) -> None:
 
 
 async def copy(source: Thread, target: Thread) -> None:
-    """Copy a thread, with its history, to an empty one."""
+    """Copy the LangGraph thread `source`, with its history, to the empty thread `target`."""
     rewrite = Rewrite(target)
 
     async def attempt(state: State) -> None:
@@ -108,7 +108,7 @@ class Rewrite:
         return area
 
     async def perform(self, attempt: Callable[[State], Awaitable[None]]) -> None:
-        """Retry `attempt` until no writer interferes, then delete the thread's unused keys."""
+        """Run the rewrite `attempt`, retrying after concurrent writes, then delete unused keys."""
         try:
             await self._thread.reading(attempt)
         except ThreadConflictError:
@@ -117,7 +117,10 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Store `pages` for the future head record `head`, protected from garbage collection."""
+        """Store a thread's rewritten history (`pages`), which stays invisible until `switch`.
+
+        `head` is the thread's future root record. The pages are protected from garbage collection.
+        """
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
         )
@@ -128,7 +131,10 @@ class Rewrite:
         return staged
 
     async def switch(self, state: State, head: Head) -> None:
-        """Commit `head`, or raise StaleSnapshotError if the thread has changed since `state`."""
+        """Atomically switch the thread to its new contents, by committing the root record `head`.
+
+        Raises StaleSnapshotError if the thread has changed since `state` was read.
+        """
         switched = head._replace(staging_area="", has_garbage=True)
         if (await self._thread.commit(state, lambda _: switched)).head.page_area != head.page_area:
             raise StaleSnapshotError

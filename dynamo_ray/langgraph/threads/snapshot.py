@@ -1,4 +1,4 @@
-"""Reads a consistent snapshot of a thread. Older checkpoints are fetched lazily, and once."""
+"""Reads a consistent snapshot of a LangGraph thread, fetching older checkpoints on demand."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ READ_AHEAD_PAGES = 16
 
 
 class StaleSnapshotError(Exception):
-    """The thread was pruned or deleted while it was read. The reader starts again."""
+    """The LangGraph thread was pruned or deleted during a read, which must be retried."""
 
 
 class Snapshot:
@@ -61,14 +61,14 @@ class Snapshot:
         return (await self._sort())[-1] if last is not None and last.is_unordered else last
 
     async def older(self, most: int) -> list[CheckpointEntry]:
-        """Return the next visible checkpoints, newest first; none when all have been returned."""
+        """Return the next batch of checkpoints, going back in history, or [] at the end."""
         if not self.head.is_unordered:
             return await self._older_in_log(most)
         left = await self._sort()
         return [left.pop() for _ in range(min(most, len(left)))]
 
     def is_before(self, entry: CheckpointEntry, other: CheckpointEntry) -> bool:
-        """Return whether checkpoint `entry`, which `self.older()` returned, precedes `other`."""
+        """Return whether checkpoint `entry` precedes `other`. `entry` must come from `older()`."""
         if not self.head.is_unordered:
             return entry.number < other.number
         return self._place(entry) < self._place(other)
@@ -137,7 +137,7 @@ class Snapshot:
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
-        """Fetch the large values that `bodies` refer to, and cache only those values."""
+        """Fetch and cache the separately stored values that `bodies` refer to; evict all others."""
         wanted = set(references(bodies))
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area

@@ -1,7 +1,6 @@
 """Client-driven coordination: the coordinator's server runs in the client's process (Dynamo §6.4).
 
-This saves a network hop, and there is no separate coordinator that can fail. The client must hold
-the cluster's secret.
+This removes a network hop and a point of failure, but the client must hold the cluster's secret.
 """
 
 from __future__ import annotations

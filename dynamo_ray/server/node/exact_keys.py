@@ -60,7 +60,7 @@ class ExactKeyDriver:
 
     @property
     def may_log_directly(self) -> bool:
-        """Whether startup is over, so that votes and their fsyncs need nothing from this class."""
+        """Whether the node is initialised and running, so that C code may log its Paxos votes."""
         is_founded = self.owner is not None and not self.owner.acceptor.founding
         is_open = self._has_marker and not self._registers.is_closed
         return is_founded and is_open and not self.blocks_view_save

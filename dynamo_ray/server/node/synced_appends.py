@@ -1,7 +1,7 @@
 """Appends Paxos votes to a log and fsyncs them in a C thread (native/log/sync_thread.c).
 
-A Python thread must take the GIL after each system call, which costs more than a fast disk does.
-New segments, large records and the retry after a failed write are still left to Python's thread.
+A Python thread must retake the GIL after each system call, which can take longer than the I/O.
+Python still creates new log files, writes large records, and retries failed writes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SyncResult = tuple[bool, int, float]  # whether all was written, the fsync's err
 
 
 class BorrowedVoteLog(NamedTuple):
-    """The state with which C code starts and finishes appends itself (native/exact/vote_log.c)."""
+    """The state that C code needs to log Paxos votes without Python (native/exact/vote_log.c)."""
 
     thread: SyncThread
     tail: BorrowedLog
@@ -37,7 +37,7 @@ class BorrowedVoteLog(NamedTuple):
 
 
 class SyncedAppends:
-    """Writes batches of the log's `writer`, which counts as busy meanwhile."""
+    """Logs and fsyncs Paxos votes in a C thread, on behalf of `writer`, which waits meanwhile."""
 
     _log: DurableLog
 
@@ -51,7 +51,7 @@ class SyncedAppends:
         self._tail: BorrowedLog | None = None  # where that append goes; it keeps the file open
 
     def start(self, log: DurableLog, batch: list[PersistVotes]) -> bool:
-        """Begin to append and fsync `batch`, or return False if Python must do it."""
+        """Start to append and fsync `batch` in the C thread. Return False if that is impossible."""
         if self._compiled is None or (ready := self._prepare(log, 0)) is None:
             return False
         (thread, tail), rows = ready, batch[0] if len(batch) == 1 else concat_records(batch)
@@ -63,7 +63,10 @@ class SyncedAppends:
         return frame is not None
 
     def lend(self, log: DurableLog, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Hand the thread and its running append to the C code, unless Python needs the log."""
+        """Let the C fast path log Paxos votes until `take_back`, and return the state it needs.
+
+        Returns None if Python has pending work on the log, or if C code cannot append to it.
+        """
         is_needed = self._writer.has_jobs or (self._writer.is_busy and not self._writing)
         if is_needed or (ready := self._prepare(log, max_bytes)) is None:
             return None
@@ -76,7 +79,10 @@ class SyncedAppends:
     def take_back(
         self, lent: BorrowedVoteLog, size: int, position: int, writing_bytes: int
     ) -> None:
-        """Record that the log now ends at `size` and `position`, before the running append."""
+        """Resume control of the log from the C fast path, and record the appends that it made.
+
+        `size` (bytes) and `position` (last sequence number) exclude any append still in progress.
+        """
         self._writer.is_busy, self._writing_bytes = bool(self._writing), writing_bytes
         self._tail = lent.tail._replace(size=size, position=position) if self._writing else None
         frames = position - lent.tail.position
@@ -86,7 +92,7 @@ class SyncedAppends:
             self._finish(failure)
 
     def close(self) -> None:
-        """Wait for a running append without reporting it, and end the thread."""
+        """Stop the C thread. Waits for any append in progress, and discards its result."""
         thread, self._thread, self._compiled = self._thread, None, None
         if thread is not None:
             if self._signals is not None:
@@ -96,7 +102,7 @@ class SyncedAppends:
         self._signals = self._tail = None
 
     def _prepare(self, log: DurableLog, max_bytes: int) -> tuple[SyncThread, BorrowedLog] | None:
-        """Return the thread and the end of `log`, or None if the thread cannot append there."""
+        """Return (C writer thread, append position in `log`), or None if C code cannot append."""
         tail = log.store.lend_log(max_bytes, 0)
         if tail is None or not has_descriptor(tail):
             return None

@@ -197,7 +197,7 @@ def test_looking_for_a_cluster_at_the_address_local_starts_no_ray(
     assert "ClusterNotFoundError" in output.splitlines()[-1]
 
 
-def test_local_cluster_is_found_although_the_ray_address_is_local(
+def test_client_still_finds_a_saved_cluster_profile_when_ray_address_is_set_to_local(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
@@ -243,7 +243,7 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
     assert output_of(program, tmp_path, "start", "a", "--ray-address", "local").endswith("launched")
 
 
-def test_ray_address_local_is_refused_for_a_cluster_on_an_existing_ray() -> None:
+def test_cluster_on_an_external_ray_refuses_local_as_its_ray_address() -> None:
     site = SimpleNamespace(data_dir=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
     _check_same_place(replace(profile, ray={"started_here": True}), site)
@@ -251,7 +251,7 @@ def test_ray_address_local_is_refused_for_a_cluster_on_an_existing_ray() -> None
         _check_same_place(profile, site)
 
 
-def test_ray_started_because_ray_address_is_local_counts_as_started_by_this_program(
+def test_program_owns_the_ray_that_it_starts_when_ray_address_is_set_to_local(
     tmp_path: Path,
 ) -> None:
     program = (

@@ -120,7 +120,7 @@ def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 @needs_fast_path
-def test_lone_exact_write_takes_the_fast_path_and_concurrent_ones_share_a_request() -> None:
+def test_first_linearizable_write_takes_the_fast_path_and_concurrent_ones_are_batched() -> None:
     def done(message: Any) -> ExactDone:
         zeros = [0] * len(message.keys)
         return ExactDone(zeros, zeros, message.values, zeros)
@@ -213,7 +213,7 @@ def test_put_is_retried_with_same_id_after_connection_loss(
 @pytest.mark.extended
 @needs_fast_path
 @ways
-def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> None:
+def test_put_waits_for_a_slow_reply_but_times_out_if_none_comes(is_fast: bool) -> None:
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
             one.answer = lambda message: None
@@ -347,7 +347,7 @@ def test_first_of_many_concurrent_puts_is_sent_alone_and_the_rest_in_one_batch()
 
 @needs_fast_path
 @ways
-def test_concurrent_put_loops_keep_sharing_one_request_per_round(
+def test_puts_of_concurrent_tasks_stay_batched_when_each_task_puts_repeatedly(
     is_fast: bool,
 ) -> None:
     async def scenario() -> None:

@@ -48,7 +48,7 @@ def test_new_client_does_not_wait_for_the_queue_of_a_busy_client() -> None:
     assert [one for one in order if isinstance(one, int)] == list(range(1000))
 
 
-def test_clients_get_equal_shares_by_weight_not_by_request_count() -> None:
+def test_clients_get_equal_shares_of_bytes_not_of_requests() -> None:
     at, begun = FairQueue(), Counter[str]()
     heavy = {"small": 1024, "large": 1024 * 1024}
     for client in heavy:

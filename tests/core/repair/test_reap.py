@@ -133,7 +133,7 @@ def test_tombstone_is_kept_if_peers_refuse_its_removal_in_the_second_round() -> 
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
-def test_late_reply_to_an_abandoned_tombstone_confirmation_is_ignored() -> None:
+def test_late_reply_from_an_aborted_round_of_tombstone_removal_is_ignored() -> None:
     at = node(k=TOMBSTONE)
     first = questions(at.on_tick(0, LATE, NOBODY))
     at.on_tick(1, LATE, frozenset({D}))
@@ -178,7 +178,7 @@ def test_non_owner_agrees_to_remove_a_tombstone_only_if_it_lacks_the_key() -> No
     assert confirm(at, TOMBSTONE) == [False]
 
 
-def test_owner_does_not_confirm_a_tombstone_too_young_by_its_clock() -> None:
+def test_owner_refuses_to_remove_a_tombstone_until_the_grace_period_ends_on_its_own_clock() -> None:
     at = node(B, k=TOMBSTONE)
     at.on_tick(0, LATE - 1, NOBODY)
     (reply,) = at.on_request("a", Confirm([b"k"], [0], [digest(TOMBSTONE)]), 0, 0, 0)
@@ -276,7 +276,7 @@ def test_an_expired_value_is_garbage_collected_like_a_tombstone() -> None:
     assert at.replica.maps[0] == {}
 
 
-def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
+def test_expired_values_are_purged_a_few_per_tick() -> None:
     big = b"v" * (COST_PER_TICK // 4)
     held = {
         f"k{i}": state(version(dot("a", i + 1), big)._replace(expiry_ms=5_000)) for i in range(20)
@@ -313,7 +313,7 @@ def test_tombstones_found_far_apart_in_a_scan_are_proposed_for_removal_in_one_ba
     assert request and len(batch.keys) == 8
 
 
-def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
+def test_scan_for_tombstones_covers_all_keys_within_a_tenth_of_the_grace_period() -> None:
     """The keys per tick grow with the key count, so that a scan takes at most about 100 ticks."""
     alive = state(version(dot("a", 1), b"v"))
     for count, ticks in ((30_000, range(95, 106)), (300, range(25, 35))):

@@ -38,7 +38,9 @@ def allocator_of_a(run: int = 1) -> DotAllocator:
     return dots
 
 
-def test_stored_key_keeps_its_writer_id_and_a_new_key_gets_a_new_one() -> None:
+def test_dots_continue_the_counter_of_an_existing_key_and_use_a_fresh_writer_id_for_a_new_key() -> (
+    None
+):
     dots = allocator_of_a()
     assert dots.next_dot(b"x", None) == dot("a", 1, key_epoch=1)
     assert dots.next_dot(b"y", None) == dot("a", 1, key_epoch=2)
@@ -46,7 +48,7 @@ def test_stored_key_keeps_its_writer_id_and_a_new_key_gets_a_new_one() -> None:
     assert dots.next_dot(b"x", held) == dot("a", 2, key_epoch=1)
 
 
-def test_key_written_only_by_another_node_gets_a_new_writer_id() -> None:
+def test_node_uses_a_fresh_writer_id_for_its_first_write_to_an_existing_key() -> None:
     assert allocator_of_a().next_dot(KEY, state(version(dot("b", 4), b"v"))) == A1
 
 
@@ -80,7 +82,7 @@ def test_key_that_was_dropped_and_received_again_gets_a_new_writer_id() -> None:
     assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
 
-def test_node_stops_using_a_writer_id_if_a_causal_context_contains_a_newer_one_of_its_own() -> None:
+def test_node_retires_its_writer_id_for_a_key_on_learning_that_it_has_used_a_newer_one() -> None:
     """The node holds the key in key epoch 1, but a reader's context has a dot of key epoch 2."""
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state

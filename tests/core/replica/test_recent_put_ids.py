@@ -32,7 +32,7 @@ def test_put_id_is_remembered_until_it_expires() -> None:
     assert puts.get(put_id(2)) is None
 
 
-def test_put_id_is_forgotten_if_its_overwrite_is_rolled_back() -> None:
+def test_remembered_put_ids_can_be_removed_before_they_expire() -> None:
     puts = RecentPuts(keep_ms=100, most=10)
     puts.remember([(put_id(1), dot_bytes(1))])
     puts.on_tick(100)
@@ -92,7 +92,7 @@ A, B = b"a" * 30, b"b" * 30
     ],
     ids=["next", "another's", "forgotten", "born again", "newer", "newer of another's", "siblings"],
 )
-def test_replay_remembers_the_put_ids_of_replaced_versions(
+def test_log_replay_restores_the_ids_of_overwritten_puts_for_retry_detection(
     before: bytes, after: bytes | None, gone: list[int]
 ) -> None:
     puts = RecentPuts(keep_ms=100, most=10)

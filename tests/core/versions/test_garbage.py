@@ -70,7 +70,7 @@ _dots = st.builds(dot, st.sampled_from("abc"), st.integers(1, 6), key_epoch=st.i
 
 @pytest.mark.extended
 @given(st.sets(_dots, min_size=1, max_size=5), st.sets(_dots, max_size=8), st.data())
-def test_removal_of_writers_keeps_versions_and_other_clock_entries(
+def test_pruning_writers_from_a_vector_clock_keeps_the_values_and_the_other_clock_entries(
     shown: set[Dot], seen: set[Dot], data: st.DataObject
 ) -> None:
     held = state(*(version(one, b"v") for one in sorted(shown)), also_seen=seen)

@@ -157,11 +157,11 @@ GUARDS = (
 
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_simulator_detects_each_disabled_safeguard_of_shared_values(guard, first_seed):
+def test_simulation_fails_if_any_crdt_safeguard_is_disabled(guard, first_seed):
     guard.check(first_seed)
 
 
-def test_crdts_stay_correct_without_id_reservation_if_no_put_is_applied_twice(monkeypatch):
+def test_crdts_need_not_reserve_item_ids_in_advance_if_no_put_is_applied_twice(monkeypatch):
     entries_are_named_by_their_own_put(monkeypatch)
     result = run_seed(
         1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False

@@ -40,7 +40,7 @@ def test_checker_detects_bugs_in_waiting_for_a_key(monkeypatch, where, name, bro
     assert any(found in text for text in run_waiting(1, NO_FAULTS).wrong)
 
 
-def test_checker_detects_a_waiting_client_that_is_woken_late_even_with_slow_disks(monkeypatch):
+def test_checker_tells_a_late_change_notification_from_a_delay_caused_by_slow_disks(monkeypatch):
     plan = replace(NO_FAULTS, real_storage=True, append_us=20_000, sync_us=60_000)
     assert run_waiting(1, plan).ok
 

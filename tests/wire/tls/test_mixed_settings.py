@@ -19,7 +19,7 @@ PEER_S = peer_credentials(KEY)
 
 
 @pytest.mark.parametrize("trusts_both", [False, True])
-def test_members_with_old_and_new_authorities_can_connect(
+def test_members_can_connect_while_the_certificate_authority_is_being_replaced(
     on_net: Any, tmp_path: Path, trusts_both: bool
 ) -> None:
     """Connecting works even if only one side's CA file includes the other side's CA."""
