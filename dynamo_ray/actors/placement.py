@@ -1,10 +1,9 @@
 """Placement of actors: nodes run where their data is, coordinators are spread over the machines.
 
-Each machine carries its name in a Ray label. A storage node is pinned to that label, so it waits
-for its machine and never starts elsewhere with an empty disk. A coordinator prefers one machine but
-can run on any. In a cluster created with `spread`, the name is on the disk (disk_names.py), and
-actors are pinned to the Ray nodes that have that disk. Without labels or `spread`, the Ray cluster
-must consist of a single machine.
+A storage node is pinned to the Ray label with its machine's name, so it waits for that machine and
+never starts elsewhere with an empty disk. A coordinator prefers one machine but can run on any. In
+a cluster created with `spread`, the name is on the disk (disk_names.py), and actors are pinned to
+the Ray nodes with that disk. Without labels or `spread`, Ray must run on a single machine.
 """
 
 from __future__ import annotations
@@ -60,9 +59,8 @@ _log = logging.getLogger("dynamo_ray.start")
 def machines() -> list[Machine]:
     """Return the machines that are labelled to hold data and that answer a probe.
 
-    The list is ordered so that zones alternate. It is empty if the Ray cluster is a single machine
-    without a label. Raises SettingsError if labels are invalid, or if there are several machines
-    and none has a label.
+    Zones alternate in the list. It is empty if the Ray cluster is a single unlabelled machine.
+    Raises SettingsError if labels are invalid, or if none of several machines has a label.
     """
     nodes = _alive()
     responsive = _responsive([node for node in nodes if MACHINE in node["Labels"]])
@@ -118,7 +116,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the responsive machines that have a disk name file in the data directory `folder`."""
+    """Return the responsive machines that have saved their name in the data directory `folder`."""
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -147,7 +145,7 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Try to write each new machine's name to its disk; return all machines with a named disk."""
+    """Try to save each new machine's name on its disk. Return all machines whose name is saved."""
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()

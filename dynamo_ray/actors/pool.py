@@ -30,8 +30,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    `homes` maps their names to their machines, or to "" for any. If one of them fails to start,
-    this stops them all and raises the error.
+    `homes` maps their names to machines ("" for any). If one fails, this stops them all and raises.
     """
     handles: dict[str, Any] = {}
     try:

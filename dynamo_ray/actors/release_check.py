@@ -1,8 +1,7 @@
 """Functions that an upgrade runs inside a member's process, to check its release and environment.
 
 The member may run an older release that lacks this file. So the functions are pickled by value, and
-may use only the parts of the package that release 0.1 had. Each takes the member's actor as its
-first argument.
+may use only what release 0.1 had. Each takes the member's actor as its first argument.
 """
 
 from __future__ import annotations
@@ -32,10 +31,9 @@ _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return this member's release, feature level, machine name and encryption mode.
+    """Return this member's release, protocol feature level, machine name and encryption mode.
 
-    The feature level numbers the protocol features that the release supports. `label` is the Ray
-    label that holds the machine's name.
+    `label` is the Ray label that holds the machine's name.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}

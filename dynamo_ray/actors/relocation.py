@@ -1,8 +1,7 @@
 """Restarts the members of a dead machine on its replacement, without waiting for Ray.
 
-Ray is configured to wait 15 minutes before it declares a machine dead, so that members survive a
-network partition. But if a new machine joins Ray under the name of an unresponsive one, the old
-machine must have been replaced, so its members can move without that wait.
+Ray is set to declare a machine dead only after 15 minutes, so that members survive a network
+partition. But a new machine with the name of an unresponsive one must be its replacement.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
-A finished backup contains every write that W nodes acknowledged before the backup began. Each exact
-(linearizable) key is saved as it was at some moment during the backup. See admin/restore.py for
-restoring.
+A finished backup contains every write that W nodes acknowledged before it began. Each linearizable
+key is saved as it was at some moment during the backup. admin/restore.py restores backups.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return the restore outcome for a key that the backup lacks; None if deleted or expired."""
+    """Classify a key that is in the cluster but not in the backup; None if deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

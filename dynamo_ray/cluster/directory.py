@@ -126,7 +126,7 @@ def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[P
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
-    """Save settings in CLUSTER.json for the next start; False if `folder` lacks this cluster."""
+    """Save settings in `folder`'s CLUSTER.json. Return False if it is not this cluster's folder."""
     stored = read_stored(folder)
     if stored is None or stored.config.cluster_id != cluster_id:
         return False
@@ -157,8 +157,7 @@ def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
 def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     """Remove the files of a new cluster that failed to start, so that it can be created again.
 
-    Nothing is removed if a node is running or has accepted a write. `do_on` runs a function on a
-    node's machine.
+    Does nothing if a node is running or has accepted a write. `do_on` runs a function remotely.
     """
     if not created.is_new:
         return

@@ -1,4 +1,4 @@
-"""The frame headers that wire/frames.py and storage/frames.py describe and share with C code."""
+"""The binary header layouts of network frames and log frames, shared by Python and C code."""
 
 from struct import Struct
 

@@ -260,7 +260,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
         raise TypeError("two programs could pop the same field; claim work with exact keys instead")
 
     def clear(self) -> None:
-        """Remove all fields. Concurrent changes stay."""
+        """Remove all fields. Fields that are written concurrently are kept."""
         self._call("clear")
 
     def set(self, field: str) -> SharedSet:
@@ -298,7 +298,7 @@ class SharedFlag(_Shared):
 
 
 class SharedValues(BlockingMethods):
-    """The methods of Client that open shared values."""
+    """A mixin that gives Client its CRDT methods: `shared_set`, `shared_dict` and `shared_flag`."""
 
     @property
     def _raw(self) -> BlockingMethods:

@@ -32,7 +32,7 @@ BEHIND = "timed out behind this client's earlier changes of the shared value"
 
 
 class QueuedChange:
-    """A caller's change of a shared value. It gets a future and a timer only if it must wait."""
+    """A pending update of a CRDT. Its future and timer are created only if it has to wait."""
 
     result: asyncio.Future[Collection[Entry]]
     context: Context
@@ -46,7 +46,7 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Time out this change, unless it is part of a running write that will end in time."""
+        """Fail this change with a time-out, unless its write in flight will enforce that."""
         if self.result.done():
             return
         if self.sent_until is None:
@@ -66,14 +66,14 @@ class _Batch:
 
 
 class ChangeQueue:
-    """The unfinished changes of shared values of one client and its `with_options` copies."""
+    """Queues and batches a client's CRDT updates. Copies made by `with_options` share the queue."""
 
     def __init__(self) -> None:
         self._schedules: dict[bytes, Schedule[QueuedChange]] = {}
         self._written_at = -math.inf  # the event loop's time when a change last succeeded
 
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]:
-        """Make a change whose additions have `size` bytes; return the entries that it removed."""
+        """Apply `edit`, which adds `size` bytes, to a CRDT. Return the entries that it removed."""
         change = QueuedChange(target, edit, size)
         if (schedule := self._schedules.get(target.key)) is None:
             # Each entry takes at least a byte, so a batch also fits in one reservation's names.
@@ -105,7 +105,7 @@ class ChangeQueue:
                 self._start(key, self._schedules[key].withdraw(change))
 
     def _ends_at(self, change: QueuedChange, since: float) -> float:
-        """Return the loop time at which a queued change times out if no more replies arrive."""
+        """Return a queued change's deadline in loop time. Any later reply may extend it."""
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)

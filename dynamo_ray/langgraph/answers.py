@@ -21,9 +21,10 @@ Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 
 
 class OpenAnswer:
-    """An interrupt's resume value, stored by another run that had not finished using it.
+    """Detects conflicts with an unfinished LangGraph run that resumed the same interrupt.
 
-    `is_binding` means that the other run may be alive and has stored work based on the value.
+    `value` is that run's resume value. If `is_binding`, that run may be alive and has saved steps
+    based on the value, so a different value must be rejected.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record a task's resume values. Return the reason if they conflict with another run's."""
+        """Record a task's resume values. Return a Refusal if another run's value conflicts."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

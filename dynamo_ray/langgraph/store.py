@@ -66,7 +66,7 @@ class DynamoRayStore(BaseStore):
         self.ttl_config = ttl
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
-        """Perform the reads among the operations, and then the last write to each item."""
+        """Run a batch of operations: reads first, then writes. The last write to an item wins."""
         return self._connection.run(self._batch(list(ops), list(self._cancelled)))
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:

@@ -116,7 +116,10 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """True if `replies` has a ClusterError and `began` is more than half a time-out ago."""
+        """Return whether the commands started at `began` seem to have timed out in the cluster.
+
+        That is assumed if one failed with ClusterError and over half of the time-out has passed.
+        """
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 

@@ -29,7 +29,7 @@ LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's vot
 
 
 def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
-    """Mark the `doubted` partitions as possibly missing some of this node's Paxos votes.
+    """Stop this node from voting in the partitions (`doubted`) that may have lost Paxos state.
 
     `maps` has one {key: register} dict per partition, and is changed in place. Nothing is written
     to disk, so this also works when the disk is full.

@@ -72,8 +72,7 @@ class FrameReader:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
         The hook `take` sees each message first, and consumes it by returning True. With `in_order`,
-        once `take` has returned False, it is not called for the rest of this chunk. Invalid data
-        raises FrameError.
+        its first False disables it for the rest of this chunk. Invalid data raises FrameError.
         """
         if self._fault:
             raise self._fault

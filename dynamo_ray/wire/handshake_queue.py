@@ -1,8 +1,7 @@
 """Starts at most one TLS handshake per event loop iteration.
 
-A handshake takes milliseconds of CPU time. If many started at once, as after a cluster restart,
-they could all time out and be retried. Staggering them lets the first ones finish early, and lets
-the loop handle messages in between.
+A handshake takes milliseconds of CPU time, so many at once, as after a restart, could all time out.
+Staggering them lets the first ones finish early, and lets the loop handle messages in between.
 """
 
 from __future__ import annotations

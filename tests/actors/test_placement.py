@@ -145,7 +145,9 @@ def test_placement_excludes_neither_ray_node_of_a_machine_if_both_are_unresponsi
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_actor_assigned_to_a_machine_requests_one_byte_of_memory_from_ray(play: Any) -> None:
+def test_placed_actor_requests_a_token_amount_of_memory_so_that_ray_schedules_it_reliably(
+    play: Any,
+) -> None:
     """Actors request one byte of memory.
 
     An actor that requests no resources may never start while a machine is powered off.

@@ -147,7 +147,9 @@ def test_backup_preserves_the_deduplication_sets_of_first_seen(tmp_path: Path) -
     run(scenario())
 
 
-def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> None:
+def test_restore_does_not_overwrite_linearizable_keys_that_changed_after_the_backup(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)

@@ -102,7 +102,9 @@ def test_failover_benchmark_completes_on_ray_with_one_node_killed(
 
 
 @pytest.mark.ray
-def test_exact_puts_survive_a_killed_node_in_the_benchmark(ray_here: str, tmp_path: Path) -> None:
+def test_benchmark_loses_no_linearizable_put_when_a_node_is_killed(
+    ray_here: str, tmp_path: Path
+) -> None:
     columns: dict[str, Column] = defaultdict(Column)
     measure_round("exact", partial(exact_keys_in, tmp_path), ["node"], 0.5, columns, is_exact=True)
     [run] = columns["exact, node killed"].runs

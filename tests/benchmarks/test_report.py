@@ -139,7 +139,9 @@ class TestPage:
             (1_317_000.0, "1,320,000"),
         ],
     )
-    def test_numbers_have_three_digits(self, value: float | None, text: str) -> None:
+    def test_numbers_are_formatted_with_three_significant_digits(
+        self, value: float | None, text: str
+    ) -> None:
         assert report.number(value) == text
 
 

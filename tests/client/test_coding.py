@@ -200,7 +200,7 @@ def test_value_that_was_changed_in_place_can_be_put_back(blocking):
     assert blocking.get(key).value == ["tea"]
 
 
-def test_copies_and_pickles_keep_the_codec(blocking):
+def test_copied_or_pickled_client_keeps_its_codec(blocking):
     blocking.put(key := fresh(), [1])
     with pickle.loads(pickle.dumps(blocking.with_options(r=3))) as copy:
         assert pickle.loads(pickle.dumps(copy.get(key))).value == [1]

@@ -239,7 +239,7 @@ def test_empty_token_admits_no_request() -> None:
     _run(scenario())
 
 
-def test_page_token_is_derived_from_cluster_token() -> None:
+def test_monitoring_token_is_derived_from_the_cluster_token_without_revealing_it() -> None:
     assert "the cluster's" not in TOKEN and len(TOKEN) == 32
     assert token_for("the cluster's\n") == TOKEN != token_for("another's")
 

@@ -104,7 +104,9 @@ def test_deleted_keys_stay_deleted_when_the_outdated_node_returns(monkeypatch) -
     assert len(keys_after_a_swap_of_the_node_that_is_down()[1]) == 12
 
 
-def test_nothing_is_compacted_while_a_node_runs_an_earlier_release() -> None:
+def test_tombstones_are_not_compacted_while_a_down_node_has_a_release_without_that_feature() -> (
+    None
+):
     with Run(1, replace(CACHE, release=Level.MORE_EXACT), ()) as run:
         run.begin()
         first, second, third = run.cluster.nodes

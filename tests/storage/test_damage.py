@@ -116,7 +116,7 @@ def test_recovery_reports_every_truncation_or_bit_flip_in_a_data_file(path: str)
     assert not silently_wrong(gone, TRUTH, EVER) and gone.doubted, "a missing file went unnoticed"
 
 
-def test_truncated_or_flipped_identity_is_refused() -> None:
+def test_node_refuses_to_start_with_a_damaged_or_missing_identity_file() -> None:
     for _, _, content in damaged(DISK.read("IDENTITY")):
         with pytest.raises(DamagedIdentityError):
             started_with("IDENTITY", content)

@@ -41,7 +41,7 @@ def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
 
 
 class BlockingClient(Protocol):
-    """The methods of the synchronous Client that its helpers, such as `client.exact`, call."""
+    """The interface that sub-APIs such as `client.exact` need from the synchronous Client."""
 
     _coding: Coding
     _options: dict[str, Any]

@@ -1,7 +1,6 @@
 """Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
 
-If the user passes `timeout_s`, it includes the time spent in the queue. The default time-out starts
-only when the operation is sent.
+A user's `timeout_s` includes queueing time. The default time-out starts when the operation is sent.
 """
 
 from __future__ import annotations
@@ -106,8 +105,7 @@ class FlowControl:
     def has_room(self, weight: int, on_room: Callable[[], None]) -> bool:
         """Return whether a request of about `weight` bytes fits in the congestion window now.
 
-        If it does not, `on_room` is called later, when there is capacity. Waiting callers are
-        served in FIFO order.
+        If not, `on_room` is called once there is capacity. Callers are served in FIFO order.
         """
         is_waking, self._is_waking = self._is_waking, False
         if (is_waking or not self._held) and self._window.has_room(weight):
@@ -147,8 +145,7 @@ class FlowControl:
     def overall_s(self, timeout_s: float) -> float | None:
         """Return the overall time limit of a multi-step call such as `update`, or None.
 
-        If the user set `timeout_s`, that is the limit. If `timeout_s` is the default, there is no
-        overall limit, because the default applies to each step separately.
+        That is `timeout_s` if the user set it. The default time-out limits each step instead.
         """
         return None if self._is_default(timeout_s) else timeout_s
 

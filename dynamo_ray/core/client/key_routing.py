@@ -15,8 +15,7 @@ from dynamo_ray.core.membership.ring import NodeId, Ring
 def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
     """Return, for each partition, the name of the coordinator to send its keys to.
 
-    The preferred coordinator shares a machine with an owner of the partition, ideally with the
-    first owner, which creates new versions.
+    Prefers a coordinator on an owner's machine, ideally the first owner, which creates versions.
     """
     beside = _beside(ring, coordinators)
     anywhere = [one.name for one in coordinators]
@@ -34,7 +33,7 @@ def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]
 
 
 def _beside(ring: Ring, coordinators: Sequence[MemberRecord]) -> dict[NodeId, list[str]]:
-    """Return {storage node: coordinator names}, sharing out the coordinators of each machine."""
+    """Divide each machine's coordinators among its nodes. Return {node: coordinator names}."""
     names: dict[str, list[str]] = {}
     for record in coordinators:
         names.setdefault(record.machine, []).append(record.name)

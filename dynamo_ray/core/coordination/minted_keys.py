@@ -1,4 +1,4 @@
-"""The per-key results of assigning versions to a batch of puts: states, contexts and failures."""
+"""Tracks the first phase of a batch of puts, in which one replica creates the new versions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ OVERLOADED_TEXT = "the storage nodes are overloaded"
 
 
 class MintedKeys:
-    """The versions created for a batch of puts. `live` has the indexes of the accepted puts."""
+    """The versions that a node created for a batch of puts, and the errors of rejected puts.
+
+    `live` lists the positions in the batch of the puts that were accepted.
+    """
 
     # Class-level defaults save time, because most puts change few of them.
     _failures: Sequence[Failure] = ()
@@ -30,11 +33,10 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
-        """Record the versions (`minted`) that the first node to reply created for these puts.
+        """Store a node's reply (`minted`), which has the versions it created for a batch of puts.
 
-        `w` is the write quorum. If the puts are retries, or another node may also apply them
-        (`may_repeat`), they are marked as possible duplicates in their keys' clocks. Return True if
-        that changed any state, which must then also be sent back to the node that replied.
+        Puts that may be applied twice (retries, or `may_repeat`) get a deduplication marker. Return
+        True if one was added, because that node then needs it too. `w` is the write quorum.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.

@@ -1,8 +1,7 @@
-"""An index of exact keys by the time at which each needs attention (a hierarchical timer wheel).
+"""A hierarchical timer wheel that schedules linearizable keys for garbage collection.
 
-A key has at most one entry, so the index never outgrows the registers. Times are grouped into
-buckets, which are wider the further away they are. A key in a wide bucket comes up early, and the
-caller then adds it again.
+Each key has at most one entry, which bounds the size. Distant times are rounded more coarsely, so a
+key may be returned early, and the caller then adds it again.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ class DueIndex:
         return sum(map(len, self._bucket_of.values()))
 
     def add(self, partition: int, key: bytes, due_ms: int, now_ms: int) -> None:
-        """Add a key, or change the time at which it is due."""
+        """Schedule a key's garbage collection check for `due_ms`, replacing its previous time."""
         bucket = -(-due_ms // BUCKET_MS)
         if due_ms - now_ms >= NEAR_MS:
             coarse = ((due_ms - now_ms) // NEAR_MS).bit_length()

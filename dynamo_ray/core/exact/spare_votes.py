@@ -1,9 +1,8 @@
-"""With one replica (N = 1), keeps a transferred partition's registers until its new owner votes.
+"""With N = 1, keeps a spare copy of a moved partition's Paxos state until its owner can vote.
 
-With more copies, a recovering acceptor recovers its votes from the other owners. With one copy
-there are none. If the source or the target is lost as a transfer completes, the other one has the
-only registers. So a node that does not own the slot afterwards keeps them, and a recovering
-acceptor collects them (acceptor_recovery.py).
+With one replica, an acceptor has no peers to recover from. If the source or the target is lost as a
+transfer completes, the other has the only copy. So the node that does not own the partition
+afterwards keeps its copy for a recovering acceptor to fetch (acceptor_recovery.py).
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a view update that removes `node` and bars automatic new nodes on its machine."""
+    """Return a membership update that removes `node` and keeps autoscaling off its machine."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
@@ -73,7 +73,7 @@ def is_left_empty(machine: str, view: View) -> bool:
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
-    """Return the id for a temporary node, which replaces a lost node until its data can move on.
+    """Return the id for a temporary node, which rebuilds a dead node's data and hands it off.
 
     The id is derived from `name`, so that any coordinator can recognise the node as temporary.
     """
@@ -116,7 +116,7 @@ class Follower:
         )
 
     def renewed(self) -> Journal:
-        """Return the next revision of the autoscaling journal, naming this coordinator leader."""
+        """Return the autoscaler's next state to save, with this coordinator as the leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
@@ -162,7 +162,7 @@ def _temporary(seen: Observation) -> list[NodeId]:
 
 
 def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
-    """Yield a status message for each machine or node that is unused until an operator acts."""
+    """Yield advice for the operator about drained nodes and machines whose disk is missing."""
     for machine in sorted(seen.without_disk):
         yield (
             f"a machine gets no node, because it has the address or host name of {machine} but not"
@@ -390,7 +390,7 @@ class _Round:
         return ""
 
     def _end(self, lost: Member) -> str:
-        """Record a decision to replace or remove node `lost`. Return why it must wait, or ""."""
+        """Decide to replace or remove the dead node `lost`. Return "", or a reason to wait."""
         if not self._seen.slots[lost.node]:
             replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):

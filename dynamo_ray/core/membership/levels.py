@@ -23,7 +23,7 @@ CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its conf
 
 
 class Level(IntEnum):
-    """The feature levels, in order of introduction. Each level includes all earlier ones."""
+    """The protocol versions ("feature levels"), oldest first. Each adds features to the last."""
 
     FIRST = 1
     """The messages and formats of release 0.1."""
@@ -58,7 +58,7 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Shift a settings revision into the bits that `MemberRecord.revision` reserves for it."""
+    """Encode a config revision number as the bit field that membership records publish it in."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 
@@ -68,7 +68,7 @@ def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
 
 
 def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
-    """Return whether all `nodes` run one revision of the settings that is not `config_revision`."""
+    """Return whether all `nodes` agree on a config revision that differs from the given one."""
     published = published_configs(nodes)
     return len(published) == 1 and config_bits(config_revision) not in published
 
@@ -100,7 +100,7 @@ class Levels:
         return {one.member for group in groups for one in group}.issuperset(nodes)
 
     def members_below(self, level: int, view: View) -> list[str]:
-        """Return the names of the nodes that are known not to support this level."""
+        """Return the names of the nodes known to run a release too old for feature `level`."""
         groups = (group for theirs, group in self._by_level(view).items() if 0 < theirs < level)
         return sorted(one.name for group in groups for one in group)
 

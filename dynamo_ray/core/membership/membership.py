@@ -122,7 +122,7 @@ class View:
         return held.generation if held is not None else 0
 
     def to_rows(self) -> list[Any]:
-        """Serialise the view as four lists of rows: records, slots, transfer requests, removals."""
+        """Serialise the view as four lists: members, replica owners, pending moves and removals."""
         return [
             [record.to_row() for _, record in sorted(self.records.items())],
             [[slot, *held] for slot, held in sorted(self.slots.items())],

@@ -1,4 +1,4 @@
-"""Messages among the owners of exact keys: votes, recovery, transfers and garbage collection."""
+"""Messages between replicas of linearizable keys: Paxos, recovery, transfers and tombstone GC."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class KeyVote(NamedTuple):
 
 @value
 class Accept:
-    """A proposer's request that an owner accept new contents for many keys (core/exact/bulk.py)."""
+    """A Paxos accept (phase 2) request for a batch of keys. See core/exact/bulk.py."""
 
     KIND: ClassVar[int] = 94
     following: bytes  # the counter and node id of the ballots to promise for the next writes
@@ -105,7 +105,7 @@ class RecoverRegisters:
 
 @value
 class RecoveredRegisters:
-    """A page of registers that an owner sends to a recovering acceptor, sorted by key."""
+    """A batch of keys with their Paxos state, in key order, for an acceptor that lost its state."""
 
     KIND: ClassVar[int] = 67
     keys: Sequence[bytes]
@@ -153,9 +153,9 @@ class Forgotten:
 
 @value
 class ListBallots:
-    """A request for a page of an owner's exact keys after `after`, with their accepted ballots.
+    """A request to list a partition's keys and accepted Paxos ballots, starting after key `after`.
 
-    The owner first promises ballot `cutoff` for the whole partition (core/exact/compaction.py).
+    It is also a Paxos prepare of the ballot `cutoff` for all keys (core/exact/compaction.py).
     """
 
     KIND: ClassVar[int] = 90
@@ -178,7 +178,11 @@ class Ballots:
 
 @value
 class SetCutoff:
-    """A request that an owner treat a partition's missing keys as deleted at ballot `cutoff`."""
+    """A request to replace a partition's tombstones with a single Paxos ballot, `cutoff`.
+
+    The acceptor then answers for any key that it does not store as if the key had been deleted at
+    that ballot. This allows tombstones to be garbage-collected while a replica is down.
+    """
 
     KIND: ClassVar[int] = 92
     partition: int

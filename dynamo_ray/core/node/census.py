@@ -43,7 +43,7 @@ class LiveKeys(NamedTuple):
 
 
 class Census:
-    """Counts a node's live keys. `scan` counts the deleted or expired keys of one partition."""
+    """Counts a node's live keys, by subtracting the deleted and expired ones that `scan` finds."""
 
     def __init__(self, maps: Sequence[States], scan: Callable[[States, int], Tally]) -> None:
         self._maps, self._scan = maps, scan

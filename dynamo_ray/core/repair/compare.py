@@ -1,9 +1,8 @@
 """The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
 
 The initiator walks down a partition's Merkle tree with three read-only requests. `Compare` returns
-the digests of the branches if the roots differ. `CompareSubtrees` returns the digests of the
-buckets in given branches. `Enumerate` returns the keys in given buckets, with the digests of their
-states.
+the branches' digests if the roots differ. `CompareSubtrees` returns the digests of the buckets in
+given branches. `Enumerate` returns the keys in given buckets, with their states' digests.
 """
 
 # Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send

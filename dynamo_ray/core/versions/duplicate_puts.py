@@ -1,9 +1,8 @@
-"""Makes a retried put act as one write, even if two nodes each minted (created) a version of it.
+"""Deduplicates retried puts, so that a put that two nodes applied acts as one write.
 
-If an owner does not answer, the coordinator retries the put at another owner, and both may mint it.
-The put then has two versions with the same put id. When a client overwrites one of them, a mark in
-the key's clock records this, and reads hide the other. See the rule one-event in
-docs/internals/invariants.md.
+A put that is retried at a second replica can get two versions with the same put id. When a client
+overwrites one of them, a marker in the key's clock records this, and reads hide the other. See the
+rule one-event in docs/internals/invariants.md.
 """
 
 # There are three kinds of mark:
@@ -53,7 +52,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return a marker entry for a key's clock, which says that a put may have been applied twice.
+    """Return a put's deduplication marker: a vector clock entry that flags it as retried.
 
     `put_id` is the id that the client sent, and `stored_id` is the hashed id in the put's versions.
     """
@@ -91,10 +90,10 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def shown_puts(clock: Clock) -> set[bytes]:
-    """Return the ids of the duplicated puts that `clock` marks as still visible to reads.
+    """Return the ids of the puts that `clock` exempts from deduplication.
 
     A put that was applied twice has two versions. Once one is overwritten, reads normally hide the
-    other. The returned puts are exempt, because hiding them would leave the key with no version.
+    other. A put is exempt if that would leave the key with no version.
     """
     return _puts_with(_SHOWN, clock)
 
@@ -129,8 +128,7 @@ def hidden_puts(state: State) -> set[bytes]:
 def visible_state(state: bytes, now_ms: int) -> bytes:
     """Return `state` for a read, with the values that a client must not see replaced by hashes.
 
-    Those are values that have expired by the wall time `now_ms`, and duplicates of a retried put
-    that has since been overwritten.
+    Those are values expired at wall time `now_ms`, and duplicates of an overwritten put.
     """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
@@ -144,7 +142,7 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Return the merged `state` with its duplicate-put markers pruned and corrected.
+    """Clean up the deduplication markers in a key's state after a merge, and return the state.
 
     A marker is a clock entry for a put that may have been applied twice. Old markers beyond a limit
     are dropped. If the markers would hide every version from reads, the versions are made visible.

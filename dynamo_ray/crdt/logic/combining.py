@@ -10,7 +10,7 @@ from dynamo_ray.crdt.logic.value import Entry
 
 
 class Combination:
-    """Several edits merged into one `edit`. Tracks which original edit removes which entry."""
+    """A sequence of CRDT updates, combined into one update (`edit`) with the same effect."""
 
     def __init__(self, edits: Sequence[Edit]) -> None:
         self._edits = edits
@@ -30,7 +30,7 @@ class Combination:
         self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
 
     def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
-        """Return, for each of the edits that were combined, the entries which that edit removed."""
+        """Attribute removed CRDT entries to the original edits: return one list per edit."""
         shares: list[list[Entry]] = [[] for _ in self._edits]
         for at, entry in (*((self._remover_of(one), one) for one in removed), *self._superseded):
             assert at is not None
@@ -41,7 +41,7 @@ class Combination:
         return self._remover_of(entry) is not None
 
     def _remover_of(self, entry: Entry, after: int = -1) -> int | None:
-        """Return the index of the first edit after the one at `after` that removes `entry`."""
+        """Return the index of the first edit that removes `entry`, among indexes above `after`."""
         first = None
         for subject in subjects_of(entry) if self._removers else ():
             if (candidates := self._removers.get(subject)) is None:

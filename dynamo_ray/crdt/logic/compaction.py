@@ -1,7 +1,7 @@
-"""Compaction: merges all siblings of a shared value into one state that can replace them.
+"""Compaction: merges all siblings of a CRDT into one value that can replace them.
 
-A compaction also keeps the state small. It closes gaps between the id ranges of the causal context,
-forgets writer ids that no longer matter, and drops duplicates of the same entry.
+It also shrinks the value: it joins the id ranges of the causal context, and drops obsolete writer
+ids and duplicate entries.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SPARE_REPEATS = 256  # repeated entries that are always kept
 
 
 def compact(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
-    """Return the merge of a key's siblings, to be written with the context of the read `state`."""
+    """Merge a CRDT's siblings into one value. Write it back with the causal context of `state`."""
     # The dot of a reservation must stay unseen: its entries may be on their way, or on a node that
     # is down, and a state that had seen their names would remove them. No other dot names an entry,
     # so seeing those is harmless, and it keeps the spans contiguous.
@@ -40,7 +40,7 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
-    """Return the writer ids whose entries no replica holds any more, or will ever hold."""
+    """Return the writers whose CRDT metadata can be dropped, as their entries are gone for good."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
     # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
     # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).
@@ -54,10 +54,10 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
 
 
 def _surplus_repeats(value: Value) -> list[Name]:
-    """Return the ids of duplicate entries to drop, if there are many duplicates.
+    """Return the ids of redundant entries to drop from a CRDT, or [] if there are only a few.
 
-    An addition reads nothing, so each repeated addition of an item creates another entry. Of the
-    duplicates whose ids come from the same node, the newest is kept.
+    Adding an item again creates another entry, because additions are blind writes. For each item,
+    the newest entry from each node is kept.
     """
     # A removal that saw the newer name, but not the older one, now removes both. That is harmless,
     # because the older addition began before that removal did. Names from different nodes have no

@@ -1,17 +1,15 @@
-"""Decides when a change of a shared value is written as a small sibling, and when it compacts.
+"""Decides whether a CRDT update is written as a delta sibling, or merges all siblings (compacts).
 
-Both ways give the same contents. A small sibling is cheap to write, but each makes reads and later
-puts of the key a little slower, and a key can have only `limits.siblings` of them.
+Both give the same contents. A delta is cheap to write, but slows later reads and puts of the key a
+little, and a key can have only `limits.siblings` siblings.
 
-Concurrent compactions each leave a copy of the whole value. So a client that wants to compact a
-large value first writes a *compaction notice* and reads again, and only the writer of the earliest
-notice compacts. Notices save work, but nothing depends on them: any number of compactions may run
-at once.
+Concurrent compactions are safe, but each leaves a copy of the whole value. So before compacting a
+large value, a client writes a *compaction notice* and reads again. The earliest notice wins.
 
-A change of a value with a lifetime is complete only when a compaction has given all of the value
-the same expiry. While another client compacts, it is written as a small sibling, and waits for a
-compaction that has read it. A read may show a compaction that has reached only one node, so it also
-waits for that compaction's *receipt*: an empty value, written once W nodes have the result.
+An update of a value with a TTL is complete only when a compaction has given the whole value one
+expiry time. If another client is compacting, the writer stores a delta and waits for a compaction
+that includes it. A read may show a compaction that has reached only one node, so the writer also
+waits for its *receipt*: an empty value, written once W nodes have the result.
 """
 
 from __future__ import annotations
@@ -37,12 +35,12 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether the put with the dot `reserved` should trigger a periodic compaction."""
+    """Return whether a CRDT write should also merge the siblings, which is done periodically."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
 def should_compact(state: State) -> bool:
-    """Return whether a change that has read `state` should merge its siblings into one."""
+    """Return whether to merge a CRDT's siblings now: if they are many, small, or have a TTL."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
@@ -59,9 +57,9 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether a writer may rely on another client to rewrite the value with a new TTL.
+    """Return whether concurrent writers of a large CRDT may share one rewrite that renews its TTL.
 
-    False if the merged value could be too large, because the write must then fail with no effect.
+    False near the size limit, because an oversized update must fail before anything is written.
     """
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]
@@ -70,9 +68,9 @@ def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool
 
 
 def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
-    """Return the seconds to wait for another client's compaction, well within the value's TTL.
+    """Return how long to wait for another client to renew a CRDT's TTL before doing it here.
 
-    `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
+    The wait ends well before the value expires. `chance` (0 to 1) adds jitter between clients.
     """
     now_ms = max(version.wall_ms for version in state.versions)
     left_s = [(one.expiry_ms - now_ms) / 1000 for one in large_versions(state) if one.expiry_ms]
@@ -85,7 +83,10 @@ def poll_s(state: State) -> float:
 
 
 def first_notice(state: State) -> Dot | None:
-    """Return the dot of the earliest compaction announcement still valid in `state`, or None."""
+    """Return the dot of the winning claim to merge a CRDT's siblings, or None if there is none.
+
+    Clients claim that work by writing a special sibling. The earliest unexpired claim wins.
+    """
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
@@ -93,15 +94,18 @@ def first_notice(state: State) -> Dot | None:
 
 
 def retry_pause_s(refusals: int, most_siblings: int) -> float:
-    """Return the maximum pause after a put got "too many siblings", or 0 to read the key now."""
+    """Return the maximum back-off before retrying a put that was rejected for too many siblings.
+
+    0 means that the client should stop retrying blindly, and read the key to compact it.
+    """
     is_usual = most_siblings >= 2 * COMPACTION_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
     return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
 
 
 def patience_s(state: State, wall_ms: int, chance: float) -> float:
-    """Return the seconds to wait for another client's compaction after "too many siblings".
+    """Return how long a client that hit the sibling limit waits for another to merge the siblings.
 
-    `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
+    `chance` (0 to 1) adds jitter, so that waiting clients do not all start to merge at once.
     """
     notice = first_notice(state)
     ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == notice]
@@ -111,7 +115,7 @@ def patience_s(state: State, wall_ms: int, chance: float) -> float:
 
 
 def is_crowded(state: State, most_siblings: int, most_bytes: int) -> bool:
-    """Return whether `state` uses at least half of either limit on a key's siblings."""
+    """Return whether a key's siblings have reached half of their maximum count or total size."""
     return 2 * len(state.versions) >= most_siblings or 2 * size_of(state) >= most_bytes
 
 

@@ -1,4 +1,4 @@
-"""Messages of `exact.first_seen`, with which a client adds keys at a coordinator."""
+"""The messages between client and coordinator for `exact.first_seen`, which deduplicates keys."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ class AddKeys:
 
 @value
 class KeysAdded:
-    """The reply to a request: one byte per key, which is 1 if this caller is the first.
+    """The reply to AddKeys. `flags` has a byte per key: 1 if this caller was the first to add it.
 
-    `flags` is None if the coordinator is still loading the log, and the client should ask again.
+    `flags` is None if the coordinator is still loading the set, and the client should ask again.
     """
 
     KIND: ClassVar[int] = 83

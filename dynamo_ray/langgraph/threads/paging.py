@@ -1,8 +1,9 @@
-"""Pure functions that split a thread's log between its mutable head record and immutable keys.
+"""Pure functions that spread a LangGraph thread's checkpoint log over several keys.
 
-`flush` depends only on the head, and every commit applies it first. So all writers that start from
-one head write the same pages, and a writer that is interrupted leaves only pages that the next
-commit adopts. The limits below are therefore part of the stored format.
+New entries go into one mutable record, the *head*. Each commit first moves older entries from a
+full head to immutable keys, the *pages*. This depends only on the head, so concurrent writers
+produce identical pages, and the next commit reuses those of an interrupted writer. The limits below
+are therefore part of the stored format.
 """
 
 from __future__ import annotations
@@ -43,7 +44,11 @@ class Appended(NamedTuple):
 
 
 def append(head: Head, drafts: Iterable[Entry]) -> Appended:
-    """Append to `head` as many of the new log entries `drafts` as fit in a commit, at least one."""
+    """Prepare a commit that appends entries to a LangGraph thread's checkpoint log.
+
+    `head` is the record that holds the log's newest entries. The commit takes as many of `drafts`
+    as fit its size limit, and at least one.
+    """
     entries: list[Entry] = []
     values: dict[BlobRef, bytes] = {}
 
@@ -79,7 +84,7 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
 
 def divide(head: Head) -> tuple[tuple[Entry, ...], list[Entry]]:
-    """Return the entries that stay in `head` at the next commit, and those that move to pages."""
+    """Split a checkpoint log's recent entries into (those to keep in `head`, those to archive)."""
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]
@@ -87,7 +92,10 @@ def divide(head: Head) -> tuple[tuple[Entry, ...], list[Entry]]:
 
 
 def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
-    """Move old log entries out of a full head record. Return (new head, {key: page} to put)."""
+    """Archive a checkpoint log's older entries if its mutable record (`head`) has grown too large.
+
+    Return (the new record, {key: encoded batch of archived entries}) for the caller to write.
+    """
     retained, leaving = divide(head)
     if not leaving:
         return head, {}
@@ -114,7 +122,7 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
 def rebuild(
     head: Head, area: str, entries: Sequence[Entry], keys: ThreadKeys
 ) -> tuple[Head, dict[bytes, bytes]]:
-    """Lay out a thread anew with only `entries`. Return (head record, other keys to put)."""
+    """Rewrite a checkpoint log to hold only `entries`. Return (main record, other keys to put)."""
     unpaged = head._replace(
         page_area=area,
         entries=tuple(entries),
@@ -126,9 +134,9 @@ def rebuild(
 
 
 def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
-    """Return the root graph's latest checkpoint and writes, if small enough for the head record.
+    """Return the log entries not to archive: the latest top-level checkpoint and its writes.
 
-    Keeping them in that record lets a reader get the thread's current state with one request.
+    A reader then gets the current state with one request. If they are too large, return none.
     """
     root = [entry for entry in entries if entry.namespace == ROOT]
     ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]

@@ -1,16 +1,14 @@
-"""The state machine that runs the jobs of all Redis connections of a coordinator.
+"""The state machine that schedules the commands of all Redis connections of a coordinator.
 
-    job that only reads ──────────────────────────────► get ─► run the steps ─────────────► replies
-    jobs that write a key ─► run on an unread cell ─┬─► write or shortcut ────────────────► replies
-              ▲                                     └─► get ─► run ─► conditional write ──► replies
-              └───────────────── the key has changed since the get ──────────┘
+A *job* is one connection's commands (*steps*) on one key. It runs on a *cell*, a local copy of the
+key. A read-only job needs one get. A job that writes becomes a blind write or an atomic operation
+(a *shortcut*) if possible. Otherwise it needs a get and a conditional write, and starts again if
+the key has changed in between.
 
-A job is one connection's commands (steps) on one key. A cell is a local copy of the key, and a
-shortcut is an atomic operation that needs no read. Jobs that write a key take turns, and all that
-are waiting share the next turn. So a contended key costs one read and one write per turn (no read
-if all jobs overwrite it, or all add to it), and this coordinator's clients never conflict with each
-other. A job is answered only when the write that includes it is acknowledged (rule
-conditional-commands).
+Writes to a key run one batch (*turn*) at a time, and all waiting jobs join the next batch. So a
+contended key costs one read and one write per batch (no read if all jobs overwrite it, or all add
+to it), and this coordinator's clients never conflict with each other. A job is answered only when
+the write that includes it is acknowledged (rule conditional-commands).
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ IMMEDIATE_RETRIES = 2  # after a conflict
 
 
 class Request(NamedTuple):
-    """A request for the Store to send to the coordinator. `Scheduler.on_reply` gets the reply."""
+    """A batch of reads or writes for the coordinator. Pass its reply to `Scheduler.on_reply`."""
 
     queue: RowQueue
     batch: SentBatch[Row]
@@ -62,7 +60,7 @@ class KeyQueue:
 
 
 class Scheduler:
-    """Turns Redis commands into batched reads and writes. Completed jobs are put in `finished`."""
+    """Batches Redis commands into reads and writes, and lists completed commands in `finished`."""
 
     def __init__(self, client_id: bytes, limits: Limits) -> None:
         self.finished: list[Job] = []
@@ -173,7 +171,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Return the operations that run `jobs` on `key`, or None if it should be read first."""
+        """Convert a key's queued Redis commands to blind writes; None if a read comes first."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
@@ -312,7 +310,7 @@ class Scheduler:
         self._finish(row)
 
     def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
-        """Retry the Redis commands in `row`, whose read or write failed without taking effect."""
+        """Retry the Redis commands of a read or write (`row`) that failed without taking effect."""
         if not self._drop_late(row, error_if_late):
             return
         for job in row.jobs:
@@ -326,7 +324,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail `row`'s timed-out commands with the error `text`. Return whether others remain."""
+        """Fail an operation's timed-out Redis commands with `text`. Return True if any remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

@@ -203,7 +203,7 @@ def test_exact_writes_bypass_the_event_loop_and_send_the_same_requests(setup):
     assert sent[1:5] == sent[5:]
 
 
-def test_exact_write_of_a_calling_thread_counts_as_unfinished_until_it_returns(setup):
+def test_linearizable_write_reports_the_start_time_of_another_threads_unfinished_write(setup):
     one = setup.coordinator
     one.answer = lambda message: WRITTEN if message.keys == [b"second"] else None
     thread = threading.Thread(target=setup.client.exact.add, args=["first"])
@@ -219,7 +219,9 @@ def test_exact_write_of_a_calling_thread_counts_as_unfinished_until_it_returns(s
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_exact_write_of_a_calling_thread_adopts_the_time_of_the_cluster(setup, is_refused):
+def test_timestamps_of_linearizable_writes_catch_up_with_a_cluster_clock_that_is_ahead(
+    setup, is_refused
+):
     later_ms = int(time.time() * 1000) + 3_600_000
     failures = [Failure(0, int(Code.EXPIRED), 0, 0)] * is_refused
     replies = [replace(WRITTEN, clock=later_ms, failures=failures), WRITTEN, WRITTEN]
@@ -228,7 +230,7 @@ def test_exact_write_of_a_calling_thread_adopts_the_time_of_the_cluster(setup, i
     assert time_of(setup.coordinator.asked[1]) > later_ms
 
 
-def test_exact_write_with_an_unknown_outcome_is_not_sent_with_a_new_id(setup):
+def test_linearizable_write_with_an_unknown_outcome_is_never_retried_under_a_new_request_id(setup):
     unknown = replace(WRITTEN, failures=[Failure(0, int(Code.UNKNOWN), 2, 1)])
     setup.coordinator.answer = lambda message: unknown
     with pytest.raises(OperationTimeoutError) as raised:

@@ -77,7 +77,7 @@ def test_node_stays_flagged_as_slow_until_it_acknowledges_a_write() -> None:
     assert speculation.slow == frozenset()
 
 
-def test_node_that_is_full_no_longer_counts_as_slow() -> None:
+def test_slow_node_flag_is_cleared_when_the_node_replies_that_its_disk_or_memory_is_full() -> None:
     for code in (Code.READ_ONLY, Code.NO_MEMORY, Code.EXPIRED):
         speculation = Speculation()
         speculation.on_mint(1, A, 0.0)

@@ -624,7 +624,9 @@ def tombstone() -> int:
     ("case", "least"),
     [(transfer, 10**14), (lost_disk, 10**11), (living_owner, 10**15), (tombstone, 10**12)],
 )
-def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], least: int) -> None:
+def test_linearizable_keys_stay_consistent_in_every_interleaving(
+    case: Callable[[], int], least: int
+) -> None:
     assert case() > least
 
 
@@ -707,7 +709,7 @@ BULK_CASES: dict[str, Callable[[], int]] = {
 
 @pytest.mark.extended
 @pytest.mark.parametrize("case", BULK_CASES)
-def test_no_event_order_of_bulk_rounds_loses_an_acknowledged_write(case: str) -> None:
+def test_batched_paxos_loses_no_acknowledged_write_in_any_interleaving(case: str) -> None:
     assert BULK_CASES[case]() > 5000
 
 
@@ -727,7 +729,7 @@ def test_no_event_order_of_bulk_rounds_loses_an_acknowledged_write(case: str) ->
         ("removed key", "the GC watermark keeps the promise of a removed key"),
     ],
 )
-def test_disabling_a_rule_makes_some_event_order_of_bulk_rounds_lose_a_write(
+def test_batched_paxos_loses_a_write_in_some_interleaving_if_a_safety_rule_is_disabled(
     case: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (BREAKS | BULK_BREAKS)[rule](monkeypatch)

@@ -31,7 +31,7 @@ def lose_disks_while_cut_off(stage: Stage, *numbers: int) -> None:
     stage.go(3000)
 
 
-def test_one_lost_disk_is_recovered_by_a_node_that_once_had_another_slot_of_the_partition() -> None:
+def test_node_that_regained_a_partition_recovers_its_paxos_state_after_a_disk_loss() -> None:
     stage = written()
     transfer(stage, 0, 3)
     transfer(stage, 1, 0)
@@ -39,7 +39,7 @@ def test_one_lost_disk_is_recovered_by_a_node_that_once_had_another_slot_of_the_
     assert stage.lacking() == "" and stage.get(0) == b"kept"
 
 
-def test_former_owners_that_lose_their_disks_together_change_no_acceptor_id() -> None:
+def test_disk_loss_at_two_former_replicas_does_not_disturb_the_current_paxos_voters() -> None:
     stage = written()
     before = dict(stage.nodes[2].owner.acceptor.voting)
     transfer(stage, 0, 3)

@@ -49,7 +49,7 @@ BALLOTS = st.binary(max_size=60)
 # ---- acceptor ids and ballots
 
 
-def test_renewing_one_acceptor_id_increases_it_and_leaves_the_other_ids_unchanged() -> None:
+def test_replacing_an_acceptor_gives_it_a_higher_id_and_leaves_the_other_ids_unchanged() -> None:
     acceptor_ids = with_new_acceptor_id(ACCEPTOR_IDS, 1, b"12345678")
     assert (
         acceptor_id_of(acceptor_ids, 1)
@@ -146,7 +146,9 @@ def test_node_loses_its_right_to_vote_once_its_replica_moves_to_another_node() -
         assert held.given(ME, known) is held
 
 
-def test_transfer_target_does_not_become_a_voter_if_the_source_acceptor_was_superseded() -> None:
+def test_node_may_not_vote_with_paxos_state_received_from_an_acceptor_that_has_been_replaced() -> (
+    None
+):
     """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
@@ -195,7 +197,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_paxos_promise_may_not_skip_the_log_after_an_append_that_could_not_be_rolled_back() -> None:
+def test_paxos_promise_must_be_logged_if_a_failed_write_of_its_key_may_still_be_on_disk() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])
@@ -238,7 +240,7 @@ def test_acceptor_refuses_ballots_issued_before_another_acceptor_lost_its_promis
 # ---- recovering acceptors
 
 
-def test_late_page_of_an_earlier_vote_recovery_is_ignored() -> None:
+def test_recovering_acceptor_ignores_late_replies_to_an_earlier_recovery_attempt() -> None:
     """A stale last page must not make an owner count as fully copied in the new attempt."""
     known = founded(3, 2, 1, 100)
     acceptor = Acceptor(ME, Registers([{}]), 3)

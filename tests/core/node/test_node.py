@@ -111,7 +111,7 @@ def test_write_with_durability_written_is_acknowledged_after_the_log_append() ->
     assert at.on_synced(1) == []
 
 
-def test_answer_at_durability_synced_waits_for_the_fsync() -> None:
+def test_write_with_synced_durability_is_acknowledged_only_after_the_fsync() -> None:
     at = node("synced")
     ask(at, mint(b"k", b"v"))
     assert at.on_appended(1) == [Fsync()]
@@ -138,7 +138,7 @@ def mixed(key: bytes = b"k") -> FastResults:
 
 
 @pytest.mark.parametrize("durability", ["memory", "written"])
-def test_fast_path_write_has_the_same_result_with_and_without_the_log_queue(
+def test_fast_path_write_has_the_same_result_whether_it_is_logged_at_once_or_queued(
     durability: str,
 ) -> None:
     first, ahead = node(durability), node(durability)
@@ -206,7 +206,7 @@ def test_fast_path_appends_directly_to_the_log_only_if_no_earlier_write_is_pendi
         "a read at once",
     ],
 )
-def test_reads_and_writes_mark_the_node_as_busy_so_that_transfers_slow_down(
+def test_client_traffic_marks_the_node_as_busy_to_throttle_partition_transfers(
     monkeypatch: pytest.MonkeyPatch, is_quiet: bool, ask_it: Callable[[Node], object]
 ) -> None:
     """This holds whether the fast path or the slow path answers the request."""
@@ -222,14 +222,14 @@ def test_reads_and_writes_mark_the_node_as_busy_so_that_transfers_slow_down(
     assert quiet_flags == [True, is_quiet, True]
 
 
-def test_answer_at_durability_memory_does_not_wait_for_the_log() -> None:
+def test_write_with_in_memory_durability_is_acknowledged_before_it_is_logged() -> None:
     at = node("memory")
     out = ask(at, mint(b"k", b"v"))
     assert [type(effect) for effect in out] == [Persist, SendReply]
     assert at.replica.queue.pending_at([b"k"]) == 0
 
 
-def test_answer_at_durability_memory_waits_if_the_log_is_far_behind(
+def test_write_with_in_memory_durability_waits_if_the_log_is_far_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The backlog is limited so that a graceful stop can write it to disk in time."""
@@ -415,7 +415,7 @@ def copy_of(at: Node, after: bytes = b"") -> list[Any]:
     return ask(at, Copy(OWNED, after), 0)
 
 
-def test_page_is_sent_only_after_its_keys_are_logged() -> None:
+def test_reply_to_a_partition_copy_request_waits_until_its_keys_are_logged() -> None:
     at = node()
     (record,) = ask(at, merge_of(b"k", HELD))
     assert copy_of(at) == []
@@ -423,7 +423,7 @@ def test_page_is_sent_only_after_its_keys_are_logged() -> None:
     assert answers(out) == [Merged(), Copied([b"k"], [HELD], COPY_KEYS, True)]
 
 
-def test_page_request_for_another_ring_version_is_refused() -> None:
+def test_partition_copy_request_with_a_different_ring_version_is_refused() -> None:
     """A node that has given the partition away no longer has all that it acknowledged."""
     at, asked = node(), Copy(OWNED, b"")
     mine = at.on_request("co", asked, 0, NOW, WALL, at._ring.epoch_of(OWNED))

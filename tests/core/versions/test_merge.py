@@ -89,7 +89,7 @@ def test_recreated_key_survives_a_late_tombstone() -> None:
     }
 
 
-def test_purged_version_wins_over_the_same_version_with_its_value() -> None:
+def test_merge_does_not_bring_back_an_expired_value_that_one_replica_has_purged() -> None:
     expiring = state(version(dot("a", 1), b"v")._replace(expiry_ms=50))
     hidden = hide_expired(expiring, now_ms=50)
     assert hidden != expiring

@@ -103,7 +103,7 @@ def test_unexpected_error_in_an_append_ends_the_process(machine, monkeypatch):
 
 
 @pytest.mark.parametrize("machine", ["ordinary"], indirect=True)
-def test_unexpected_error_before_votes_are_appended_ends_the_process(machine, monkeypatch):
+def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(machine, monkeypatch):
     registers = open_registers("n1", CONFIG, MEMBER)
     monkeypatch.setattr(registers, "_renew", lambda: 1 / 0)
     with pytest.raises(ProcessEnded):

@@ -355,7 +355,7 @@ def test_switch_to_shared_secret_tls_is_refused_while_redis_port_is_on(
     assert upgrading.plan("carts", encrypt="secret").turns
 
 
-def test_encryption_can_be_reverted_on_a_member_that_it_made_unreachable(
+def test_tls_can_be_turned_off_again_after_enabling_it_made_a_member_unreachable(
     fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The unreachable member itself may be restarted, but no other until it is reachable again."""
