@@ -10,8 +10,7 @@ It follows Amazon's Dynamo (SOSP 2007): every key is on N nodes, there is no lea
 accepted as long as W nodes are reachable, and conflicting values are kept as siblings, which the
 client's resolver merges.
 
-Public names are imported lazily, so a program that only reads and writes loads neither Ray nor
-Arrow.
+Imports are lazy, so a program that only reads and writes loads neither Ray nor Arrow.
 """
 
 from __future__ import annotations

@@ -211,7 +211,7 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether a backed-up key has expired. False for parts of a multi-key object."""
+        """Return whether a backed-up key has expired. In a multi-key object, only the root can."""
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

@@ -1,7 +1,6 @@
 """Read-only check that all owners of each partition hold the same data. Needs no Ray.
 
-A write in progress also makes copies differ, so each difference is checked again after a pause
-before it is reported.
+Writes in progress also make copies differ, so a difference is reported only if it outlasts a pause.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Registers what add-ons such as the Redis port add to `Cluster`, to startup and to upgrades."""
+"""Plugs optional features, such as the Redis port, into `Cluster`, startup and upgrades."""
 
 from __future__ import annotations
 

@@ -211,7 +211,7 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save a new encryption mode in CLUSTER.json, if any members are `waiting` to restart."""
+        """Save the new encryption mode, if any, so that the `waiting` members restart with it."""
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 

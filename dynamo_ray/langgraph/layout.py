@@ -18,9 +18,9 @@ LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 
 
 class Page(NamedTuple):
-    """The metadata of a stored batch of old checkpoints, parsed from the batch's key.
+    """A summary of a stored batch of old LangGraph checkpoints, parsed from the batch's key.
 
-    Keys sort newest first. The `_so_far` fields cover all older batches, so readers can stop early.
+    Batches are listed newest first, and each also summarises all older ones, so searches end early.
     """
 
     key: bytes
@@ -57,10 +57,10 @@ class ThreadKeys:
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the key that stores a batch of old checkpoints (`ids`) under the prefix `area`.
+        """Return the storage key for a batch of old checkpoints (`ids`), under the prefix `area`.
 
-        So that readers can skip batches, the key includes the range of `ids`, the batch's highest
-        sequence number (`last`), and the count and maxima of all batches up to this one (`so_far`).
+        So that readers can skip batches, the key encodes the range of `ids`, the batch's highest
+        sequence number (`last`), and a summary of all batches up to this one (`so_far`).
         """
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
@@ -72,7 +72,10 @@ class ThreadKeys:
         return b"%b%b/value/" % (self.data, area.encode())
 
     def value(self, area: str, epoch: int, number: int) -> bytes:
-        """Return the key prefix of a large value's chunks. It sorts by `epoch`, then `number`."""
+        """Return the key prefix for the chunks of a large value.
+
+        Prefixes sort by the graph run that wrote the value (`epoch`), then by its `number` there.
+        """
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
     def pieces(self, area: str, large: BlobRef) -> list[bytes]:
@@ -100,7 +103,7 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Parse the key of a large value's chunk into (writer's epoch, value's serial number)."""
+    """Parse the key of a large value's chunk into (graph run's number, value's number in it)."""
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 
@@ -157,7 +160,7 @@ def escape(name: str) -> bytes:
 
 
 def shorten(name: str) -> bytes:
-    """Escape a name, or hash it if it is long. Names are therefore never read back from keys."""
+    """Encode a name for use in a storage key. Long names are hashed, so this is irreversible."""
     escaped = escape(name)
     if len(escaped) <= LONGEST_NAME:
         return escaped

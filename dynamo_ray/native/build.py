@@ -1,8 +1,7 @@
 """A hatchling build hook that compiles the optional C extension.
 
-If compiling fails, the wheel is pure Python, which behaves the same but is slower. The reason is
-stored in the wheel and shown by the CLI's `start`, `status` and `version`, because pip and uv hide
-a build's output.
+If compiling fails, the wheel is pure Python, which behaves the same but is slower. Since pip and uv
+hide build output, the wheel stores the reason, for the CLI's `start`, `status` and `version`.
 DYNAMO_RAY_NATIVE=0 skips compiling, and the values in REQUIRED_BUILDS make a compile error fatal.
 
 A wheel with the extension is tagged with the Python version and platform that built it.

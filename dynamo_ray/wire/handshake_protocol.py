@@ -1,7 +1,6 @@
 """Runs the authentication handshake on a socket, then hands the socket over to a Connection.
 
-The handshake decodes one small frame at a time, so an unauthenticated client costs at most a few
-kilobytes and one timer.
+It decodes one small frame at a time, so an unauthenticated client costs only a few kB and a timer.
 """
 
 from __future__ import annotations

@@ -224,7 +224,9 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_gets_a_new_node_only_to_replace_its_previous_node(monkeypatch):
+def test_host_with_an_unmounted_disk_is_chosen_only_when_its_own_storage_node_is_replaced(
+    monkeypatch,
+):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
     replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]
@@ -234,7 +236,7 @@ def test_host_with_an_unmounted_disk_gets_a_new_node_only_to_replace_its_previou
 
 
 @pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
-def test_host_with_a_duplicate_hostname_gets_a_node_only_if_it_is_a_different_machine(
+def test_host_with_a_duplicate_hostname_gets_a_storage_node_only_if_its_address_is_new(
     monkeypatch, address, is_used
 ):
     ray = SpreadRay(monkeypatch)
@@ -245,7 +247,7 @@ def test_host_with_a_duplicate_hostname_gets_a_node_only_if_it_is_a_different_ma
 
 
 @pytest.mark.parametrize(("pause_s", "is_learned"), [(1, True), (following.PUBLISH_S, False)])
-def test_node_ignores_a_membership_view_that_the_leader_sends_after_a_long_pause(
+def test_node_ignores_a_stale_membership_update_from_a_leader_that_was_paused(
     monkeypatch, pause_s, is_learned
 ):
     model, learned = Model(), list[Any]()

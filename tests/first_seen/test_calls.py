@@ -157,7 +157,7 @@ def test_loss_of_a_majority_while_keys_are_added_is_an_unknown_outcome(tmp_path,
     on_cluster(tmp_path, scenario)
 
 
-def test_cluster_that_fills_up_during_a_call_reports_that_keys_may_have_been_claimed(
+def test_cluster_full_error_during_a_call_warns_that_some_keys_may_be_marked_as_seen(
     tmp_path, monkeypatch
 ):
     async def scenario(cluster, exact):
@@ -275,7 +275,7 @@ def test_call_concurrent_with_forget_seen_records_its_keys_in_the_new_set(tmp_pa
     on_cluster(tmp_path, scenario)
 
 
-def test_slow_forget_seen_does_not_delete_a_set_that_was_recreated_meanwhile(tmp_path):
+def test_slow_deletion_of_a_deduplication_set_spares_a_new_set_of_the_same_name(tmp_path):
     async def scenario(cluster, exact):
         async def delete_and_begin_again(key, **options):
             await exact.delete(key, **options)

@@ -60,7 +60,9 @@ def test_answering_an_interrupt_twice_fails_instead_of_answering_the_next_interr
     in_virtual_time(scenario)
 
 
-def test_resume_value_of_another_run_is_ignored_when_durability_is_set_to_exit(in_virtual_time):
+def test_run_that_checkpoints_only_at_exit_ignores_another_runs_answer_to_an_interrupt(
+    in_virtual_time,
+):
     async def scenario(saver):
         graph = chain(saver, ask_twice)
         question = await answered_by_another_run(saver, graph)
@@ -171,7 +173,7 @@ def test_conversation_lock_is_released_only_after_an_abandoned_graph_run_has_sav
     in_virtual_time(scenario)
 
 
-def test_conversation_lock_flushes_writes_on_release_even_if_another_run_was_rejected_meanwhile(
+def test_pending_checkpoints_are_saved_at_unlock_even_after_another_run_failed_to_get_the_lock(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -190,7 +192,9 @@ def test_conversation_lock_flushes_writes_on_release_even_if_another_run_was_rej
     in_virtual_time(scenario)
 
 
-def test_sharing_a_run_control_object_does_not_leak_subgraph_state_between_runs(in_virtual_time):
+def test_subgraph_state_does_not_leak_between_graph_runs_given_the_same_control_argument(
+    in_virtual_time,
+):
     async def scenario(saver):
         entered, allowed = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
 
@@ -217,7 +221,9 @@ def test_sharing_a_run_control_object_does_not_leak_subgraph_state_between_runs(
     in_virtual_time(scenario)
 
 
-def test_runs_on_one_thread_conflict_even_if_they_share_a_run_control_object(in_virtual_time):
+def test_concurrent_graph_runs_on_one_thread_conflict_even_if_given_the_same_control_argument(
+    in_virtual_time,
+):
     async def scenario(saver):
         async def wait(state):
             await asyncio.sleep(2)

@@ -500,7 +500,7 @@ def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:
 
 
 @compiled
-def test_sequences_of_changed_keys_and_partitions_from_the_c_code_behave_like_lists() -> None:
+def test_sequence_types_returned_by_the_c_extension_behave_like_lists() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(3)
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"value"))[HEADER_BYTES:])
@@ -557,7 +557,7 @@ def test_rolled_back_fast_path_request_leaks_no_memory() -> None:
 
 
 @compiled
-def test_fast_path_skips_merges_of_only_empty_states() -> None:
+def test_fast_path_declines_a_replication_message_whose_keys_all_have_empty_data() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     assert not node.fast_path.take(frame_of(1, Merge(keys, partitions, [b""] * 2))[HEADER_BYTES:])

@@ -217,7 +217,7 @@ def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
 
 
 @pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
-def test_shared_cpu_budget_is_not_reset_until_the_server_has_read_all_busy_connections(
+def test_cpu_limit_applies_to_a_burst_from_many_connections_across_event_loop_iterations(
     tmp_path, are_new
 ):
     async def scenario():

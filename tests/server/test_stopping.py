@@ -155,7 +155,7 @@ def test_put_to_a_stopping_node_is_refused_and_not_applied(tmp_path: Path, disk:
 
 
 @pytest.mark.parametrize("is_full_to_the_end", [True, False])
-def test_stopping_node_logs_an_unlogged_put_or_flags_its_partition_as_incomplete(
+def test_put_held_only_in_memory_is_persisted_at_shutdown_or_its_loss_is_detected_at_restart(
     tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch, is_full_to_the_end: bool
 ) -> None:
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 60.0)  # no retry before the stop

@@ -14,7 +14,7 @@ def transfer(cluster, slot, source, target):
 
 
 @pytest.mark.parametrize("lost", ["disk", "view"])
-def test_new_owner_takes_part_in_paxos_even_if_the_old_owner_lost_its_record_of_the_transfer(
+def test_paxos_works_after_a_partition_moves_even_if_the_old_owner_restarts_with_a_stale_ring(
     monkeypatch, lost
 ):
     cluster = SimCluster(World(1), Plan(nodes=4, coordinators=1, partitions=1, exact_clients=1))

@@ -144,7 +144,7 @@ def test_predicted_staleness_matches_the_observed_staleness() -> None:
 
 
 @pytest.mark.extended
-def test_late_acknowledgements_do_not_count_as_staleness() -> None:
+def test_staleness_probe_reports_no_stale_reads_if_only_write_acknowledgements_are_slow() -> None:
     """Slow acknowledgements lengthen round trips as slow copies do, but cause no stale reads."""
     probing, probes = Probing(1, "answers"), Probes()
     with probing.running():

@@ -33,11 +33,11 @@ def test_saving_the_redis_port_preserves_the_other_stored_settings(folder: Path)
     assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
 
 
-def test_disk_that_already_has_a_name_file_is_not_renamed(folder: Path) -> None:
+def test_disk_keeps_its_stored_name_when_given_another(folder: Path) -> None:
     assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
-def test_golden_cluster_file_records_that_a_removed_nodes_machine_gets_no_new_node(
+def test_stored_sample_cluster_remembers_not_to_reuse_the_machine_of_a_removed_node(
     folder: Path,
 ) -> None:
     stored = read_stored(folder)

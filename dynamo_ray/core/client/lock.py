@@ -110,7 +110,7 @@ class LockMachine:
             self._timeout_s = min(self._timeout_s, timeout_s)
 
     def release(self, now: float) -> None:
-        """Start to release the lock or cancel acquiring it. A pending reply is still expected."""
+        """Start to release the lock or stop acquiring it. Requests in flight are not cancelled."""
         if self.phase not in (Phase.RELEASING, Phase.ENDED):
             self._loss = self.loss(now)
             self.phase, self._due_at, self._failures = Phase.RELEASING, now, 0

@@ -81,7 +81,7 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Revise a planned move if that evens out how many preference lists each node comes first in.
+    """Swap a planned replica move for another if that spreads primary replicas more evenly.
 
     The source node then keeps replica `copy` of `partition`, and gives up another replica instead.
     """
@@ -164,7 +164,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield replicas that node `taker` could take and would share with its usual co-owners."""
+        """Yield replicas to move to node `taker`, chosen to keep distinct preference lists few."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -231,7 +231,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Pick the next replica to move, as (partition, position), in a partition not in `chain`."""
+    """Pick a replica (partition, position) to move, skipping partitions that `chain` moves."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

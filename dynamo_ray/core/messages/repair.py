@@ -60,10 +60,7 @@ class Scan:
 
 @value
 class Compare:
-    """A request that an owner compare `root` with the root of its Merkle tree of the partition.
-
-    If they differ, the owner replies with the digests of the root's children.
-    """
+    """A request that an owner compare `root` with the root of its Merkle tree of the partition."""
 
     KIND: ClassVar[int] = 15
     partition: int
@@ -135,10 +132,9 @@ class Confirmed:
 
 @value
 class Copied:
-    """A page of a partition's sorted keys and their states.
+    """A page of a partition's sorted keys and their states. The last has fewer than `size` keys.
 
-    A page with fewer than `size` keys is the last. `complete` is False if the node may lack writes
-    that it acknowledged.
+    `complete` is False if the node may lack writes that it acknowledged.
     """
 
     KIND: ClassVar[int] = 39

@@ -1,11 +1,10 @@
 """Anti-entropy: two owners compare their copies of a partition and exchange what differs.
 
-The initiating node compares Merkle roots, then the buckets of the branches that differ, then the
-keys in the buckets that differ. It fetches the peer's states of the differing keys and sends its
-own. Both sides merge, so it does not matter which copy is newer.
+The initiating node descends the Merkle trees to find the keys that differ. It fetches the peer's
+states of those keys and sends its own. Both sides merge, so either copy may be the newer one.
 
-A node runs one comparison at a time, rate-limited and in the order that repair/rounds.py chooses. A
-slot transfer uses the same protocol to copy its data, except that the source only sends states.
+A node runs one comparison at a time, rate-limited and in the order that repair/rounds.py chooses.
+Moving a replica to another node uses the same protocol, except that data flows only one way.
 """
 
 # An old state that arrives after the key's tombstone was removed would resurrect the key. To
@@ -54,7 +53,7 @@ class Comparison:
 class Schedule(Protocol):
     @property
     def is_urgent(self) -> bool:
-        """Whether to run comparisons without pauses, e.g. because an operator requested them."""
+        """Whether anti-entropy should run without pauses, e.g. because an operator asked for it."""
 
     def next(self) -> ComparisonTask | None: ...
 

@@ -23,8 +23,7 @@ from dynamo_ray.core.versions.merge import merge
 class Page:
     """A page of a node's sorted keys of a partition, with their states.
 
-    `last` is True if the node has no further keys. `complete` is False if the node may lack writes
-    that it acknowledged.
+    `last` is True on the final page. `complete` is False if the node may lack acknowledged writes.
     """
 
     keys: Sequence[bytes]
@@ -35,7 +34,7 @@ class Page:
 
 @value
 class EpochMismatch:
-    """Returned in place of a page if the node disagrees on the partition's owners."""
+    """The result of a scan request to a node that disagrees on who owns the partition."""
 
 
 @value

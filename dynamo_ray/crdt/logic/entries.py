@@ -45,17 +45,17 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the selectors that match a CRDT entry: itself, its dict field, and the wildcard."""
+    """Return what an edit can name to remove a CRDT entry: the entry, its dict field, or all."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
 
 
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
-    """Return {id: entry} for the CRDT entries that `edit` removes from any of the `siblings`.
+    """Return {id: entry} for the CRDT entries that `edit` removes, searching each sibling.
 
-    Searching their merge would miss entries that a compaction dropped as duplicates, or whose
-    removal has reached fewer than W nodes. Such entries could reappear unless removed here too.
+    The merged value is not enough: it hides duplicates dropped by compaction, and entries whose
+    removal has reached fewer than W nodes. Both could reappear unless they are removed again.
     """
     found: dict[Name, Entry] = {}
     if edit.removes is not None:

@@ -50,7 +50,7 @@ class RecordingClient(AsyncClient):
         self.begin([call])
 
     def begin(self, batch: Sequence[SharedCall]) -> None:
-        """Record later gets and puts as made for `batch`, a list of CRDT calls, oldest first."""
+        """Attribute the following gets and puts to the CRDT calls in `batch` (oldest first)."""
         self._batch, self._is_reserved = tuple(batch), False
         for call in batch:
             call.read, call.batch = None, self._batch
@@ -108,7 +108,7 @@ class RecordingQueue(ChangeQueue):
 
 
 def _is_reservation(write: Write) -> bool:
-    """Return whether a CRDT put has no items, as when it reserves ids or announces a compaction."""
+    """Return whether a put to a CRDT carries only metadata, and no items."""
     return write.value is not None and write.value[BODY_AT:] in (b"", b"\xdc\x00\x00")
 
 
@@ -199,7 +199,7 @@ class SharedWorkload:
     async def _make(
         self, worker: Worker, client: AsyncClient, call: SharedCall, draw: Draw
     ) -> DynamoError | None:
-        """Make a call and record its outcome. Return its error, if any."""
+        """Run one simulated CRDT operation and record its outcome. Return its error, if any."""
         action = draw(worker, call)
         self.calls.append(call)
         call.number, call.invoked, failure = len(self.calls), worker.now_us, None

@@ -30,12 +30,12 @@ from dynamo_ray.first_seen.logic.segments import Entry
 
 @value
 class ReadChecksum:
-    """Tells the coordinator to read the log's stored checksum and call `on_checksum_read`."""
+    """Effect: read the deduplication log's stored checksum, then call `on_checksum_read`."""
 
 
 @value
 class WriteChecksum:
-    """Tells the coordinator to compare-and-set the log's checksum; see `on_checksum_written`."""
+    """Effect: compare-and-set the deduplication log's checksum, then call `on_checksum_written`."""
 
     record: bytes
     version: int
@@ -151,7 +151,10 @@ class ChecksummedLog:
         return [reply for one in held for reply in self._ask(one.waiter)]
 
     def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
-        """Return the replies that a checksum write has unblocked. `version` is None on conflict."""
+        """Handle the result of saving the log's checksum; return the replies that waited for it.
+
+        `version` is the checksum key's new version, or None if the compare-and-set met a conflict.
+        """
         assert self._writing is not None
         record, self._writing = self._writing, None
         if version is None:
@@ -161,7 +164,7 @@ class ChecksummedLog:
         return self._release()
 
     def on_checksum_failed(self, refusal: Refused) -> list[Reply[Respond]]:
-        """Fail the requests that await a checksum write, which failed or has an unknown outcome."""
+        """Handle a failed or unconfirmed save of the log's checksum: fail the waiting requests."""
         self._writing, self._knows_record = None, False
         return self._refuse_held(refusal)
 

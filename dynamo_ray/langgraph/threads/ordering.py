@@ -16,9 +16,9 @@ Rank = tuple[str, int]  # an id, and how many places after it
 
 
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
-    """Return whether the imported or overwritten checkpoint `entry` sorts last in its thread.
+    """Return whether importing or overwriting checkpoint `entry` makes it its thread's latest.
 
-    `stored` contains the ids `entry.id` and `entry.parent` if those checkpoints already exist.
+    `stored` holds existing checkpoint ids; only `entry.id` and `entry.parent` are looked up.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -84,7 +84,10 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
 
 def divide(head: Head) -> tuple[tuple[Entry, ...], list[Entry]]:
-    """Split a checkpoint log's recent entries into (those to keep in `head`, those to archive)."""
+    """Decide which checkpoint log entries to move out of a LangGraph thread's main record.
+
+    Return (entries to keep, entries to archive). Nothing moves until the record grows too large.
+    """
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]
@@ -134,9 +137,9 @@ def rebuild(
 
 
 def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
-    """Return the log entries not to archive: the latest top-level checkpoint and its writes.
+    """Return the latest top-level checkpoint and its writes, or () if they are too large.
 
-    A reader then gets the current state with one request. If they are too large, return none.
+    They stay in the LangGraph thread's main record, so that one read gets the current state.
     """
     root = [entry for entry in entries if entry.namespace == ROOT]
     ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]

@@ -96,7 +96,7 @@ async def copy(source: Thread, target: Thread) -> None:
 
 
 class Rewrite:
-    """Writes a thread's new contents under a fresh key prefix, then switches to them atomically."""
+    """Replaces a LangGraph thread's history: writes a new copy, then switches to it atomically."""
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
@@ -108,7 +108,7 @@ class Rewrite:
         return area
 
     async def perform(self, attempt: Callable[[State], Awaitable[None]]) -> None:
-        """Run the rewrite `attempt`, retrying after concurrent writes, then delete unused keys."""
+        """Call `attempt` to rewrite a LangGraph thread, retrying on conflicts; then clean up."""
         try:
             await self._thread.reading(attempt)
         except ThreadConflictError:
@@ -117,9 +117,9 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Store a thread's rewritten history (`pages`), which stays invisible until `switch`.
+        """Store a LangGraph thread's new history, hidden from readers and garbage collection.
 
-        `head` is the thread's future root record. The pages are protected from garbage collection.
+        `pages` holds the keys and values to write, and `head` is the metadata for `switch`.
         """
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
@@ -131,7 +131,7 @@ class Rewrite:
         return staged
 
     async def switch(self, state: State, head: Head) -> None:
-        """Atomically switch the thread to its new contents, by committing the root record `head`.
+        """Atomically publish a LangGraph thread's new history by committing its metadata `head`.
 
         Raises StaleSnapshotError if the thread has changed since `state` was read.
         """

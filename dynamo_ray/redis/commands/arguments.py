@@ -16,7 +16,7 @@ _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
 
 def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
-    """Return a word as a 64-bit integer. Raises CommandError unless it has the canonical form."""
+    """Parse a Redis argument as a 64-bit integer. Raises CommandError even for "+1" or "01"."""
     if _INTEGER.fullmatch(word) and MIN_INTEGER <= (number := int(word)) <= MAX_INTEGER:
         return number
     raise CommandError(error)

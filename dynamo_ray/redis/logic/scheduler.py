@@ -171,7 +171,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Convert a key's queued Redis commands to blind writes; None if a read comes first."""
+        """Convert a key's Redis commands to blind writes; None if a read is needed or cheaper."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
@@ -324,7 +324,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail an operation's timed-out Redis commands with `text`. Return True if any remain."""
+        """Fail the timed-out Redis commands in the batch `row`. Return True if others remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

@@ -1,8 +1,7 @@
 """Finds out which storage node opened each incoming connection, to avoid redundant pings.
 
-Two storage nodes have two connections, one opened by each, but only one of the nodes needs to send
-pings. The handshake does not identify the connecting member, so this node asks that member for
-its address.
+Two storage nodes have two connections, one opened by each, but only one node needs to send pings.
+The handshake does not identify the connecting member, so this node asks it for its address.
 """
 
 from __future__ import annotations

@@ -147,7 +147,7 @@ def test_linearizable_write_goes_to_the_new_owner_after_view_exchange() -> None:
     assert asked.message.again is False
 
 
-def test_owner_that_refuses_again_after_view_exchange_is_skipped() -> None:
+def test_next_owner_is_tried_if_the_first_still_disagrees_on_the_ring_after_gossip() -> None:
     at = Coordinating()
     at.reply(1, ELSEWHERE)
     assert at.requests.on_exchanged(A, 0.1, WALL) == [to_node(A, 2, again=False)]
@@ -192,7 +192,9 @@ def test_possibly_applied_linearizable_write_has_unknown_outcome_not_unavailable
     assert at.requests.in_flight == 0 and at.requests.wakes_at() is None
 
 
-def test_timed_out_linearizable_write_is_unavailable_unless_an_owner_may_have_started_it() -> None:
+def test_timed_out_write_reports_unknown_outcome_if_it_may_have_started_and_else_unavailable() -> (
+    None
+):
     at = Coordinating()
     assert at.requests.on_tick(0.9, WALL) == []
     unknown = to_client(failures=(Failure(0, Code.UNKNOWN, 2, 0),))
@@ -210,7 +212,7 @@ def test_linearizable_write_is_not_retried_near_its_deadline() -> None:
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)
 
 
-def test_write_with_an_expired_id_fails_but_has_an_unknown_outcome_if_it_is_a_retry() -> None:
+def test_write_too_old_to_deduplicate_fails_on_first_try_and_is_indeterminate_on_retry() -> None:
     at = Coordinating()
     (answer,) = at.reply(1, failed(Code.EXPIRED, 0, 0))
     assert answer.message.failures == (Failure(0, Code.EXPIRED, 0, 0),)

@@ -26,7 +26,7 @@ def committed() -> Stage:
     return stage
 
 
-def test_transfer_source_deletes_its_registers_once_the_target_votes() -> None:
+def test_old_owner_deletes_its_paxos_state_once_the_new_owner_is_an_acceptor() -> None:
     stage = committed()
     stage.release()
     stage.go(2000)

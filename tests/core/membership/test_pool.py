@@ -104,7 +104,7 @@ def test_restarted_coordinator_rejoins_although_gossip_says_that_it_has_left(
     assert names(said) == ["c1", "c2"] and find_leave_record("c1", said) is None
 
 
-def test_coordinators_missing_from_the_list_to_keep_are_marked_as_departed() -> None:
+def test_shrinking_the_pool_marks_the_removed_coordinators_as_departed() -> None:
     view = View().with_records(map(record, ("c1", "c2", "c3")))
     left = with_leave_records(view, ("c1", "c9"), NOW_MS)
     assert names(left) == ["c1"]

@@ -104,7 +104,7 @@ def test_tombstone_removal_requests_require_agreement_on_the_whole_ring(message:
     assert check_epoch(RING, ALL, NONE, message, epoch_for(newcomer, message)) == OTHER_EPOCH
 
 
-def test_hint_delivery_is_accepted_only_by_owner_of_all_partitions() -> None:
+def test_node_accepts_a_hinted_handoff_batch_only_if_it_owns_every_key_in_it() -> None:
     home = merge(1, durable=True)
     assert epoch_for(RING, home) == ANY_EPOCH == epoch_for(MOVED, home)
     assert check_epoch(RING, frozenset({0, 1}), NONE, home, ANY_EPOCH) is None

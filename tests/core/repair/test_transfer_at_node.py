@@ -169,7 +169,9 @@ def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     assert not at.target.promised
 
 
-def test_transfer_is_cancelled_if_the_receiving_node_replaces_the_sending_node() -> None:
+def test_transfer_is_cancelled_if_its_source_is_removed_and_its_target_inherits_the_partition() -> (
+    None
+):
     taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
@@ -216,7 +218,9 @@ def test_transfer_committed_during_a_ring_update_is_published_in_the_next_update
     assert source._replica.unconfirmed == {0} and source._completed == 1
 
 
-def test_node_refuses_writes_to_a_partition_assigned_to_a_node_that_it_has_not_heard_of() -> None:
+def test_node_refuses_writes_to_a_partition_whose_new_owner_is_missing_from_its_member_list() -> (
+    None
+):
     at = known().learn(View(slots={FIRST: Slot(1, node_id("z"))}))
     instead = at.ring.slots[FIRST]
     source = TransferSource(replica(instead, known()), SETTINGS)

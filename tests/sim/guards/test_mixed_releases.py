@@ -120,7 +120,7 @@ def test_simulated_upgrade_fails_if_a_safeguard_is_removed_and_passes_with_it(
 
 
 @pytest.mark.extended
-def test_old_or_rolled_back_node_takes_part_in_paxos_but_is_sent_no_batched_accepts(
+def test_node_of_an_older_release_takes_part_in_paxos_without_the_newer_batch_messages(
     monkeypatch: Patch,
 ) -> None:
     received: set[int] = set()
