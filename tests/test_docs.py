@@ -305,7 +305,7 @@ def checked(line: str, page: str) -> str:
 
 
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if RUN.search(text)])
-def test_runnable_snippets_compile_with_their_checks(page: str) -> None:
+def test_doc_snippets_still_compile_after_result_assertions_are_inserted(page: str) -> None:
     """The added checks still compile if a formatter has split an expression over several lines."""
     compile(program(page), page, "exec")
 

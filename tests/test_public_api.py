@@ -135,11 +135,11 @@ def test_every_released_module_path_imports_and_no_file_is_loaded_twice() -> Non
         assert file.endswith(module.__name__.replace(".", "/"))
 
 
-def test_old_path_of_a_command_module_can_be_the_first_import() -> None:
+def test_moved_cli_module_is_importable_by_its_old_name_in_a_fresh_process() -> None:
     subprocess.run([sys.executable, "-c", "import dynamo_ray_cli.reach"], timeout=30, check=True)
 
 
-def test_names_of_the_row_encoding_are_importable_from_their_old_module() -> None:
+def test_row_encoding_helpers_are_still_importable_from_their_old_module() -> None:
     from cli.items import Number, lookup
 
     assert lookup({"a": [Number("1.50")]}, "a.0").usual() == "1.5"

@@ -196,9 +196,9 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Check that a name like `a.b` is a literal field name either in all rows or in none.
+        """Return an error if a name like `a.b` means something else than in earlier rows, or "".
 
-        Returns an error message, or "". In a row without that field, `a.b` means a nested field.
+        It means the field named "a.b" if the row has one, and otherwise field `b` nested in `a`.
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))

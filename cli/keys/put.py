@@ -66,11 +66,10 @@ async def put(
 ) -> None:
     """Set KEY to VALUE, to the contents of a file (-f FILE), or to standard input (-).
 
-    Without --context, the new value replaces all current values. A write to an exact key (--exact)
+    Without --context, the new value replaces all current values. A linearizable write (--exact)
     can be conditional. If the condition fails, nothing changes and the exit code is 10.
 
-    A key that holds a shared set, dict or flag is left unchanged (exit code 8), unless you add
-    --force.
+    Overwriting a shared set, dict or flag (a CRDT) fails with exit code 8, unless you add --force.
     """
     if (value is None) == (file is None):
         raise UsageError("specify exactly one of VALUE, - (standard input) or -f FILE")

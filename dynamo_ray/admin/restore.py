@@ -1,11 +1,11 @@
-"""Restores a backup into a running cluster, by merging it with the data there or overwriting that.
+"""Restores a backup into a running cluster, either merging with or overwriting the current data.
 
 Each key goes to its current owners, so the cluster may differ from the original in size or number
 of partitions. The owners merge the key's state like a copy from another replica. So newer data
 stays, a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
 
-An overwrite first reads each key from all nodes, and then sends the owners a state that replaces
-what it has read (admin/restore_states.py). Keys for which the backup has no value keep theirs.
+An overwrite first reads each key from all nodes, and then writes a state that supersedes all the
+versions read (admin/restore_states.py). Keys without a value in the backup are left unchanged.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ RETRY_FIRST_S, RETRY_MAX_S = 0.05, 1.0
 
 
 class ClusterInternals(NamedTuple):
-    """A running cluster's config, view and secrets."""
+    """A running cluster's config, membership view and authentication secrets."""
 
     config: ClusterConfig
     view: View

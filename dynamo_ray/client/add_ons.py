@@ -10,7 +10,7 @@ from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 class AsyncClientAddOns(AsyncSharedValues):
-    """Adds shared sets, dicts and flags (CRDTs) to AsyncClient, and protects them from `put`."""
+    """Adds CRDT sets, dicts and flags to AsyncClient, and stops `put` from overwriting a CRDT."""
 
 
 class ClientAddOns(SharedValues):

@@ -1,7 +1,7 @@
-"""Converters of types with named fields, which are all stored as dicts.
+"""Converts dataclasses, pydantic models and other types with named fields to and from dicts.
 
-A stored field that the type does not declare is preserved or raises an error. If it were dropped,
-an old program that updates a value would erase what a newer program wrote.
+Decoding never silently drops an unknown field: it keeps the field or raises an error. Otherwise an
+old program that updates a value would erase the fields that a newer program added.
 """
 
 from __future__ import annotations

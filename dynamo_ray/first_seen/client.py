@@ -61,7 +61,7 @@ FORGOTTEN_CALLS = (
 
 
 class PreparedCall(NamedTuple):
-    """The arguments of one `first_seen` call, ready to send: set name, key hashes and call id."""
+    """The arguments of a deduplication call (`first_seen`): set name, key hashes and call id."""
 
     name: bytes
     digests: list[bytes]
@@ -173,7 +173,7 @@ def _signature(call: PreparedCall) -> object:
 
 
 class SeenSet:
-    """Sends the requests of one client call on a `first_seen` set, within the time `budget`."""
+    """A handle to a stored deduplication set, for one client call with the time limit `budget`."""
 
     def __init__(
         self, exact: RawExactKeys, session: Session, name: bytes, budget: TimeBudget

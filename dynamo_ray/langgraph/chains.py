@@ -78,7 +78,7 @@ def running_nodes() -> list[Chain]:
 
 
 def starting_graph() -> Chain:
-    """Return the Chain that tracks the graph now starting, creating one if there is none."""
+    """Find or create the record that tracks the execution of the graph that is now starting."""
     graph = _started.get()
     if graph is None or graph.is_graph or not graph.is_running:
         _started.set(graph := Chain(is_unreported=True))
@@ -95,7 +95,7 @@ def _graph_with_id(run_id: UUID | None) -> Chain | None:
 
 
 def _graph_of_task(metadata: dict[str, Any]) -> Chain | None:
-    """Return the graph that owns a starting `@task` call, or None for any other runnable."""
+    """If `metadata` marks the start of a LangGraph `@task`, return the calling graph, else None."""
     path = metadata.get(PATH)
     if not isinstance(path, tuple) or path[-1:] != (True,):
         return None

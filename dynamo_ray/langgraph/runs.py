@@ -49,7 +49,7 @@ class Invocation:
 
 @dataclass
 class Read:
-    """Remembers a checkpoint read made outside a graph, so that later writes join the same run."""
+    """Links a checkpoint read outside a graph, as in `update_state`, to the writes that follow."""
 
     run: GraphRun | None  # mutable, so that any copy of a `contextvars` context can clear it
 
@@ -98,7 +98,7 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the graph runs to which a checkpoint read belongs, any enclosing run first.
+        """Return the graph run that is reading a checkpoint, preceded by its parent run, if any.
 
         Call this, like the other methods, in the `contextvars` context of the checkpointer call.
         """
@@ -176,7 +176,10 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Stop attributing the caller's writes to the run in which it last read a LangGraph thread."""
+    """Forget the caller's last checkpoint read on `thread`, so that later writes start a new run.
+
+    Outside a graph, as in `update_state`, a read and the writes after it count as one graph run.
+    """
     if read := _read_of(thread):
         read.run = None
 
@@ -187,7 +190,7 @@ def is_nested(configurable: Configurable) -> bool:
 
 
 def is_direct(config: RunnableConfig) -> bool:
-    """Return whether user code, not LangGraph, made the call: LangGraph adds `recursion_limit`."""
+    """Return whether user code called the checkpointer. LangGraph's calls set `recursion_limit`."""
     return "recursion_limit" not in config
 
 

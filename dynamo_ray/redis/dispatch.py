@@ -33,7 +33,7 @@ class Dispatcher(Session):
         return is_quick and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
-        """Start a Redis command. Return its reply or a Plan of per-key work, maybe awaitable."""
+        """Start a Redis command. Return its reply, a Plan of key operations, or an awaitable."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
             is_ready = self.is_authenticated and self.has_database

@@ -1,7 +1,6 @@
-"""Encodes a row as a key and a JSON object.
+"""Encodes a table row as a key and a JSON object.
 
-Text and numbers are stored as written in the input. Typed values, such as dates, are stored in
-their standard text form.
+Text and numbers keep their exact input form. Other types, such as dates, become standard text.
 """
 
 from __future__ import annotations

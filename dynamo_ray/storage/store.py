@@ -272,10 +272,7 @@ class Store:
             return self._ready.sync()
 
     def begin_snapshot(self) -> SnapshotWriter:
-        """Start a snapshot that covers the whole log so far, and return its writer.
-
-        Any snapshot that is still in progress is aborted.
-        """
+        """Start a snapshot of the whole log, aborting any unfinished one. Return its writer."""
         if self._snapshot is not None:
             self._snapshot.is_aborted = True
         self._update_covered()
@@ -313,11 +310,11 @@ class Store:
         return self._ready.cut(self._covered)
 
     def proved(self, partitions: Iterable[int]) -> None:
-        """Durably record that these partitions again hold all acknowledged writes."""
+        """Durably mark partitions as complete: no longer suspected of missing any writes."""
         self._update_identity(doubted=self.identity.doubted - frozenset(partitions))
 
     def doubt(self, partitions: Iterable[int]) -> None:
-        """Durably mark partitions as doubted, meaning that acknowledged writes may be missing."""
+        """Durably record that this node may be missing acknowledged writes in these partitions."""
         if not self.identity.doubted.issuperset(partitions):
             self._update_identity(doubted=self.identity.doubted.union(partitions))
 
@@ -343,10 +340,10 @@ class Store:
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Durably record that this node has received partition replicas, and will keep them.
+        """Durably record that partitions were fully transferred to this node and must be kept.
 
-        `promises` is {partition: (replica index, ownership version)}. The previous owners have sent
-        all their data, so these partitions also count as complete (rule synced-transfer).
+        `promises` is {partition: (replica index, ownership version)}. The partitions are no longer
+        suspected of missing writes (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -1,6 +1,6 @@
-"""Reads and writes the file VIEW, in which a node saves its latest view of the cluster.
+"""Reads and writes the file VIEW, in which a node saves its view of the membership and ring.
 
-A node that changes the ring entry of a replica it owns saves the view before gossiping it (rule
+A node saves each change to the ownership of its replicas before gossiping the change (rule
 single-writer). If the file is damaged, the node relearns the view from the other nodes.
 """
 
@@ -33,7 +33,7 @@ def load_view(disk: Disk) -> View | None:
 
 
 def read_view(folder: Path) -> View | None:
-    """Return the view saved in a data directory, or None. Safe while the node is running."""
+    """Return the membership view saved in a data directory, or None. Safe while the node runs."""
     with suppress(StorageError), closing(RealDisk(folder, create=False)) as disk:
         return load_view(disk)
     return None

@@ -74,7 +74,10 @@ class LendableConnection(QueuedConnection):
                 self._pause_reading()
 
     def suspend(self, give_back: GiveBack) -> None:
-        """Pause reads while application threads use the socket. `reclaim` will call `give_back`."""
+        """Stop the event loop from reading the socket, so that application threads can use it.
+
+        `give_back` is the callback with which `reclaim` later takes the socket from the threads.
+        """
         self._give_back = give_back
         self._transport.pause_reading()
 

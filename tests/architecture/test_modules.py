@@ -343,7 +343,7 @@ def _complaints(rule: Rule, path: str, source: str) -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize(("rule", "path", "source"), BREAKS)
-def test_architecture_check_reports_its_example_of_bad_code(
+def test_each_architecture_check_flags_a_sample_violation(
     rule: Rule, path: str, source: str
 ) -> None:
     assert _complaints(rule, path, source)

@@ -147,7 +147,7 @@ def test_start_refuses_to_change_the_encryption_of_a_running_cluster() -> None:
         StartArguments({}, None, (), (), encrypt="off").check_running("x", "", "secret")
 
 
-def test_running_cluster_refuses_other_node_memory() -> None:
+def test_start_refuses_to_change_the_memory_limit_of_a_running_cluster() -> None:
     StartArguments({}, None, (), ()).check_running("x", "2GB")
     StartArguments({}, None, (), (), node_memory="2GB").check_running("x", "2GB")
     with pytest.raises(SettingsError, match="runs with node_memory=its default, not 2GB; stop it"):
@@ -269,7 +269,9 @@ def test_replicas_are_on_distinct_machines_with_two_nodes_each() -> None:
     ],
     ids=str,
 )
-def test_settings_not_fitting_machines_are_refused(wrong: StartArguments, words: str) -> None:
+def test_settings_that_the_available_machines_cannot_satisfy_are_refused(
+    wrong: StartArguments, words: str
+) -> None:
     with pytest.raises(SettingsError, match=words):
         wrong.config("x")
 
@@ -457,7 +459,9 @@ def test_node_directory_of_other_cluster_or_node_is_refused(
         check_start(tmp_path, "carts", arguments())
 
 
-def test_cluster_can_be_created_with_other_settings_after_a_rollback(tmp_path: Path) -> None:
+def test_cluster_can_be_created_with_new_settings_after_its_first_creation_is_undone(
+    tmp_path: Path,
+) -> None:
     founded = create_or_read(tmp_path, "carts", arguments(nodes=3))
     (tmp_path / "n1").mkdir()
     undo(founded)

@@ -50,11 +50,11 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_crdt_item_id_is_never_taken_from_the_dot_of_a_duplicate_put(written, dot):
+def test_crdt_item_id_is_not_derived_from_a_put_that_was_applied_twice(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_set_add_asks_for_a_new_item_id_if_compaction_erased_the_first_one(copies):
+def test_adding_to_a_set_reserves_a_new_item_id_if_compaction_erased_the_reservation(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -100,7 +100,7 @@ def test_set_add_is_not_lost_if_the_set_is_compacted_while_it_is_in_progress(cop
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_set_add_survives_compaction_even_if_its_request_for_an_item_id_was_applied_twice(
+def test_added_set_item_survives_compaction_even_if_its_id_was_reserved_twice(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -140,7 +140,9 @@ def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies
     assert len(part.seen) == 1
 
 
-def test_metadata_of_abandoned_set_adds_is_kept_until_the_vector_clock_is_pruned(copies):
+def test_ids_reserved_by_unfinished_set_adds_are_kept_until_their_writer_leaves_the_vector_clock(
+    copies,
+):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
         compact_at(copies, 0)
@@ -302,7 +304,7 @@ def test_flag_that_is_set_again_and_again_stays_small(copies):
     assert copies.shows(0) is False
 
 
-def test_compaction_keeps_duplicate_additions_if_they_are_few(copies):
+def test_set_compaction_skips_deduplication_if_there_are_few_duplicate_entries(copies):
     for _ in range(3):
         copies.run(copies.set.update(range(compaction.SPARE_REPEATS)))
     state = version.decode(copies.states[0])
@@ -318,7 +320,7 @@ def test_one_discard_removes_a_set_item_that_was_added_several_times(copies, eit
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_compaction_of_repeated_additions_keeps_an_item_added_again_after_removal(copies, restarts):
+def test_removed_and_re_added_set_item_survives_compaction_of_duplicate_entries(copies, restarts):
     items = range(300)
     for _ in range(3):
         copies.run(copies.set.update(items))

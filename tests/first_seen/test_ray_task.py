@@ -62,7 +62,9 @@ def test_rerun_of_a_task_is_detected_by_attempt_number_or_worker_within_one_ray_
         ({"function": "ray.data._internal.map_operator._map_task"}, "use dynamo_ray.drop_seen"),
     ],
 )
-def test_call_that_cannot_detect_a_rerun_warns_unless_it_has_a_call_id(caller_in, where, reason):
+def test_deduplication_without_a_call_id_warns_where_task_retries_are_undetectable(
+    caller_in, where, reason
+):
     with pytest.warns(RuntimeWarning, match=reason):
         caller_in(**where)
     with pytest.warns(RuntimeWarning, match=reason):

@@ -255,9 +255,7 @@ def test_checkpointer_can_be_copied_and_pickled(saver):
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_transcript_channel_gives_the_same_history_as_with_langgraphs_in_memory_saver(
-    saver, durability
-):
+def test_chat_message_history_matches_that_of_langgraphs_in_memory_saver(saver, durability):
     class State(TypedDict):
         messages: Annotated[list, TranscriptChannel]
 
@@ -316,7 +314,7 @@ def test_bad_argument_is_explained(saver, client, call, message):
         call(saver, client)
 
 
-def test_import_without_the_extra_says_what_to_install():
+def test_import_without_langgraph_installed_says_how_to_install_it():
     code = "import sys; sys.modules['langgraph'] = None; import dynamo_ray.langgraph"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60

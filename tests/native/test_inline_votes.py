@@ -136,7 +136,7 @@ async def owners(folder, count=1, is_inline=True):
             raise
 
 
-def test_c_code_sends_and_logs_the_same_bytes_as_python(tmp_path, monkeypatch):
+def test_paxos_in_c_sends_and_logs_the_same_bytes_as_in_python(tmp_path, monkeypatch):
     async def scenario():
         async with owners(tmp_path, 2) as (one, other):
             for connection in other.server.listener.connections:
@@ -176,7 +176,7 @@ def test_c_code_sends_and_logs_the_same_bytes_as_python(tmp_path, monkeypatch):
 
 
 @in_c_and_python
-def test_each_reply_waits_for_the_fsync_of_its_own_vote(tmp_path, is_inline):
+def test_acceptor_replies_to_each_write_only_after_that_write_is_fsynced(tmp_path, is_inline):
     async def scenario():
         async with owners(tmp_path, 1, is_inline) as (one,):
             thread = one.control_thread()
@@ -201,7 +201,7 @@ def test_each_reply_waits_for_the_fsync_of_its_own_vote(tmp_path, is_inline):
 
 @in_c_and_python
 @pytest.mark.parametrize("room", [0, 50], ids=["failed", "short"])
-def test_vote_is_refused_and_rolled_back_if_its_write_fails(tmp_path, is_inline, room):
+def test_paxos_accept_is_refused_and_rolled_back_if_the_log_write_fails(tmp_path, is_inline, room):
     async def scenario():
         async with owners(tmp_path, 1, is_inline) as (one,):
             size = one.file.stat().st_size
@@ -214,7 +214,7 @@ def test_vote_is_refused_and_rolled_back_if_its_write_fails(tmp_path, is_inline,
     run_for_real(scenario())
 
 
-def test_vote_that_is_written_again_after_a_short_write_is_recovered(tmp_path, monkeypatch):
+def test_accepted_value_is_recoverable_after_a_partial_log_write_is_retried(tmp_path, monkeypatch):
     async def scenario():
         async with owners(tmp_path) as (one,):
             with ExitStack() as full:
@@ -291,7 +291,7 @@ def test_request_is_refused_for_a_wrong_ring_moving_partition_past_deadline_or_i
     run_for_real(scenario())
 
 
-def test_refusal_does_not_count_as_a_vote(tmp_path):
+def test_refused_paxos_accept_does_not_count_toward_the_majority(tmp_path):
     async def scenario():
         async with owners(tmp_path, 3) as (one, *others):
             for other in others:
@@ -402,7 +402,7 @@ def test_paxos_vote_queued_during_log_rotation_is_written_to_the_new_log_file(tm
     run(scenario())
 
 
-def test_graceful_stop_waits_for_the_running_append_and_ends_the_thread(tmp_path):
+def test_graceful_stop_waits_for_the_paxos_log_write_and_ends_the_writer_thread(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):
             thread = one.control_thread()

@@ -76,7 +76,7 @@ def test_parsed_commands_are_the_same_however_the_input_is_split(monkeypatch, sl
 
 
 @pytest.mark.parametrize("is_authenticated", [True, False])
-def test_damaged_input_gives_the_same_commands_and_error_in_any_chunks(is_authenticated):
+def test_corrupt_input_gives_the_same_commands_and_error_however_it_is_split(is_authenticated):
     rng, errors = random.Random(2), set()
     for _ in range(300):
         data = bytearray(random_commands(rng)[0])
@@ -171,7 +171,7 @@ def test_input_is_copied_a_bounded_number_of_times(monkeypatch, data, is_backlog
 
 
 @pytest.mark.parametrize("piece", [b"\n", b"*0\r\n", b"$0\r\n\r\n"])
-def test_one_call_parses_a_bounded_part_of_a_backlog(piece):
+def test_parser_consumes_a_bounded_number_of_buffered_bytes_per_call(piece):
     parser = Parser(LIMIT)
     parser.feed(b"*2147483647\r\n" if piece.startswith(b"$") else b"\n")
     parser.feed(piece * 1_000_000)

@@ -161,9 +161,9 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Wrap an asyncio `future` in a Call, on which a thread of the client `user` can block.
+        """Wrap an asyncio `future` so that a thread can block on it. `user` is the calling client.
 
-        Runs in the event loop. If `resume` is given, the Call awaits `resume(future)` instead.
+        Runs in the event loop. If `resume` is given, the thread waits for `resume(future)` instead.
         """
 
         async def result() -> Any:
@@ -311,7 +311,7 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
 
 
 def detach_call() -> None:
-    """Stop counting the current task as a call in flight. Used for long waits.
+    """Mark the current task as a long wait, which does not count as a client call in flight.
 
     Otherwise the task would delay `close`, and keep other threads from sending requests directly.
     """

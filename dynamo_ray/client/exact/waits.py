@@ -1,4 +1,4 @@
-"""Sends the reads and long polls for `exact.wait`. The state machine is in core/client/waits.py.
+"""Does the I/O for `exact.wait`, which waits for a key to change (logic: core/client/waits.py).
 
 Long polls use a dedicated connection, closed shortly after the last wait. A blocking client's
 thread could take over a shared connection and leave poll replies unread (single_requests.py).

@@ -46,7 +46,7 @@ def failures_of(reply: ExactDone | Refused, count: int) -> Sequence[Failure]:
 
 
 class ExactWrite(NamedTuple):
-    """A write to an exact key. core/messages/exact.py defines the kinds and the conditions."""
+    """A write to a linearizable key. core/messages/exact.py defines `kind` and `condition`."""
 
     key: bytes
     value: bytes | None
@@ -85,12 +85,12 @@ class ExactClient:
 
     @property
     def generator(self) -> IdGenerator:
-        """The only source of this client's ids, for a caller that encodes its requests itself."""
+        """This client's only generator of operation ids, for callers that encode requests."""
         assert not self._keeps_own_time
         return self._usual
 
     def on_time(self, wall_ms: int) -> None:
-        """With `keeps_own_time`, switch to a new client id if the local clock has jumped back."""
+        """Take a new client id if operation ids use the local clock and it has jumped back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -125,14 +125,14 @@ class ExactClient:
             self._corrected.learn(reply.clock, wall_ms, self._generator_of(ids) is self._corrected)
 
     def end(self, ids: Sequence[bytes]) -> None:
-        """Record that the writes with these `ids`, all from one `begin`, will not be resent."""
+        """Mark writes as finished, never to be resent. `ids` must come from one `begin` call."""
         if (generator := self._generator_of(ids)) is not None:
             generator.end(ids)
 
     def start(
         self, writes: Sequence[ExactWrite], wall_ms: int, is_corrected: bool = False
     ) -> ClientExact:
-        """Build a request for single-attempt writes. The caller must pass its reply to `finish`."""
+        """Build a request for writes that will never be resent. Pass its reply to `finish`."""
         ids = self.begin(len(writes), wall_ms, is_corrected)
         return self.request((*zip(*writes, strict=True), ids))
 

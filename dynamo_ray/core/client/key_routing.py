@@ -1,7 +1,7 @@
-"""Routing by key: a client sends each key to the coordinator beside one of the key's owners.
+"""Key-aware routing: a client sends each key to a coordinator on a machine that stores the key.
 
-Each coordinator then talks to only a few nodes, so its messages carry many keys however large the
-cluster is. Any coordinator serves any key, so an outdated table costs only time.
+Each coordinator then talks to only a few nodes, so its batches stay large as the cluster grows. Any
+coordinator can serve any key, so an outdated routing table only slows requests down.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dynamo_ray.core.membership.ring import NodeId, Ring
 def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
     """Return, for each partition, the name of the coordinator to send its keys to.
 
-    Prefers a coordinator on an owner's machine, ideally the first owner, which creates versions.
+    Prefers one on the same machine as a replica, ideally the first replica, where puts start.
     """
     beside = _beside(ring, coordinators)
     anywhere = [one.name for one in coordinators]

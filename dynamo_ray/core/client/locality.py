@@ -99,7 +99,7 @@ class Locality:
         return self._failed_at.pop(name, None) is not None or is_quickest
 
     def on_operations(self, count: int, now: float) -> bool:
-        """Count operations. Return True if the client just got busy enough to route by key."""
+        """Track the request rate. Return True when it gets high enough for key-aware routing."""
         if now > self._counted_from + 1:
             self._operations, self._counted_from = 0, now
         self._operations += count

@@ -91,9 +91,9 @@ class PaxosRound:
 
     @property
     def refuses_proposed_write(self) -> bool:
-        """True if this round will report a write as failed that an earlier round has proposed.
+        """True if this round rejects a write that was already sent to acceptors in a past round.
 
-        A minority may have accepted it, so an accept phase must first ensure that it never commits.
+        The round must then run its accept phase, or the rejected write could still commit later.
         """
         results = self.results
         return any(one.is_proposed and got.outcome is not Outcome.DONE for one, got, _ in results)
@@ -221,7 +221,7 @@ class Proposer:
         return out + self.on_wake(now_ms)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
-        """Mark all nodes outside the set `unreachable` as reachable, before the next timer tick."""
+        """Start using reconnected nodes at once. `unreachable` holds the nodes still down."""
         self._unreachable &= unreachable
 
     def on_wake(self, now_ms: int) -> list[Effect]:

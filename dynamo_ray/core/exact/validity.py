@@ -34,7 +34,7 @@ _WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before 
 
 
 def is_valid_request(request: AcceptorRequest) -> bool:
-    """Return whether the contents, ballots and watermarks in a Paxos request are well-formed."""
+    """Return whether a Paxos request's values, ballots and compaction watermark are well-formed."""
     if isinstance(request, Accept):
         return _is_valid_accept(request)
     if isinstance(request, Vote):

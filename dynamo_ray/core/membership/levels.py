@@ -58,7 +58,7 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Encode a config revision number as the bit field that membership records publish it in."""
+    """Encode a config revision number as a bit field, for publishing in a membership record."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 

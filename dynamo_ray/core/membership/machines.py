@@ -130,7 +130,7 @@ def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list
 
 
 def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
-    """Return a warning if all replicas share a machine, else "". `machines` has one per node."""
+    """Return a warning if a replicated cluster has all its nodes on one machine, or else ""."""
     if copies < 2 or len({*machines}) > 1:
         return ""
     return f"all {copies} copies share one machine; for several, create a cluster with --spread"

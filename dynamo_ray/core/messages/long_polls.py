@@ -36,7 +36,7 @@ Queue = OrderedDict[Watch, None]
 
 
 class Subscription(Generic[P]):
-    """The subscriber's side of long polling: turns added and removed key watches into polls."""
+    """The client side of long polling: tracks the watched keys and builds the poll requests."""
 
     def __init__(self, subscriber: bytes, poll: type[P]) -> None:
         self._subscriber, self._poll = subscriber, poll

@@ -39,7 +39,7 @@ class SlotReplacement:
 
     @property
     def partitions(self) -> frozenset[int]:
-        """The partitions for which this replacement node is not yet confirmed as an owner."""
+        """The partitions that this node has not finished taking over from the dead node."""
         return frozenset(slot // self._copies for slot in self.slots) | self._unclaimed
 
     def on_placement(self, placement: Placement, doubted: frozenset[int]) -> None:

@@ -21,7 +21,7 @@ DAMAGED = Refused(
 
 @value
 class AddKeys:
-    """An idempotent request to add keys to a `first_seen` set and report which of them are new."""
+    """An idempotent request to add keys to a deduplication set and report which of them are new."""
 
     KIND: ClassVar[int] = 82
     log: bytes  # the prefix of the exact keys that hold the set's log

@@ -34,7 +34,7 @@ def segment_key(log: bytes, number: int) -> bytes:
 
 
 def digests_that_fit(value_bytes: int) -> int:
-    """Return how many key hashes of one request fit in a log segment of `value_bytes`."""
+    """Return how many key hashes of one request fit in a stored value of `value_bytes` bytes."""
     return max(1, (value_bytes - len(FORMAT) - ENTRY_HEAD.size) // DIGEST_BYTES)
 
 

@@ -1,7 +1,7 @@
 """Simulated clients of the deduplication API `first_seen`. checks.py verifies their results.
 
 They retry calls in all supported ways: after an error, with a `call_id`, and as a rerun Ray task.
-They also keep filling and deleting a second set of seen keys. Some runs corrupt the main set.
+They use two sets of seen keys: one is kept (and corrupted in some runs), one is repeatedly deleted.
 """
 
 from __future__ import annotations

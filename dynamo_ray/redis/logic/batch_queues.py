@@ -58,7 +58,7 @@ class RowQueue(BatchQueue[Row]):
 
 
 def merged(rows: list[Row]) -> Row | None:
-    """Return one write with the effect of `rows`, which write one unread key in order, or None."""
+    """Combine consecutive blind SETs, or increments, of a key into one write. None if unable to."""
     last, jobs = rows[-1], [job for row in rows for job in row.jobs]
     kinds = {row.write.kind for row in rows}
     if kinds == {Kind.SET}:

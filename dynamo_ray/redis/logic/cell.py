@@ -178,10 +178,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Avoid reading the key, by replacing the command with the atomic write `shortcut`.
+        """Run the current command as one atomic write, such as an increment, to save a read.
 
-        Raises NeedsRead(shortcut), unless the key was already read or changed. The Redis reply is
-        the new number for an ADD, and otherwise 1 if the write's condition held or else 0.
+        Does so by raising NeedsRead(shortcut), unless the key was already read or changed. The
+        Redis reply is an increment's result, or else 1 or 0 for whether the write's condition held.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:
@@ -199,7 +199,7 @@ class Cell:
             raise Refusal(problem)
 
     def put(self, value: bytes, expiry_ms: int = 0) -> None:
-        """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""
+        """Set the key's value. `expiry_ms` is a Unix time, 0 (never) or KEEP (unchanged)."""
         self.check_size(len(value))
         self._check_owner(value)
         if expiry_ms == KEEP and self.value is not None:

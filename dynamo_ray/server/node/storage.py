@@ -1,4 +1,4 @@
-"""A node's data directory: the log of ordinary keys, recent put ids, and the saved view."""
+"""Persists a node's eventually consistent keys, recent put ids and membership view."""
 
 from __future__ import annotations
 

@@ -564,10 +564,9 @@ class _Shrinker:
 
 
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return an unconditional put or delete that leaves the same content as `operation` did.
+    """Return an unconditional put or delete that recreates the key's state after `operation`.
 
-    Returns None if the operation's reply does not reveal that content. If `may_vanish` is True and
-    the value's TTL is unknown, the returned put allows the value to expire at any time.
+    Returns None if its reply hides that state. With `may_vanish`, an unknown TTL may end any time.
     """
     is_put = operation.kind is Kind.PUT and operation.end is Outcome.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is Outcome.DONE

@@ -85,9 +85,9 @@ class KeyOracle:
         return {dot for one in self.reaped for dot in self.covered(decode(one.before).clock)}
 
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
-        """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
+        """Return the version ids `dots`, plus those of all versions they transitively overwrote.
 
-        If `whole` is True, all the dots of a put that was applied twice or more are added together.
+        With `whole`, also include their duplicates: versions created by retries of the same put.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -362,7 +362,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
-    """Return whether a new version ever reached the state `observed`, or any node's log."""
+    """Return whether the version `minted` is covered by `observed` or by any node's log."""
     # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
     # context, the retry replaces only what the next node holds (rule put-modes).
     logged = (event.state for event in oracle.history.states.get(minted.key, ()))
@@ -460,7 +460,7 @@ def is_excused_miss(history: History, write: Write, read: Read) -> bool:
 
 
 def is_zombie_read(history: History, read: Read) -> bool:
-    """True if `read` had R = 1 and may have reached a replaced node that was still running."""
+    """True if `read` may be stale because its only reply (R = 1) came from a replaced node."""
     # With R > 1 another owner must reply too, and owners that know of the replacement refuse
     # requests that are based on the old ring.
     answers = history.zombie_reads.get(read.key, ())

@@ -28,10 +28,7 @@ class Computer:
         return f"{self.name}, boot {self.boots}"
 
     def lose_power(self) -> None:
-        """Simulate a power loss, which may discard unsynced data on the computer's disk.
-
-        The caller must kill the computer's processes first.
-        """
+        """Simulate a power loss, which may lose unsynced data. Kill the processes beforehand."""
         self.boots += 1
         self.disk.lose_power()
 

@@ -146,13 +146,15 @@ def test_a_running_cluster_is_not_started_again(dr: Command, fake: FakeRay, aliv
     assert len(fake.started) == 1 and fake.ended == []
 
 
-def test_start_ends_leftover_ray_of_dead_cluster(dr: Command, fake: FakeRay) -> None:
+def test_start_stops_the_ray_instance_left_behind_by_a_dead_cluster(
+    dr: Command, fake: FakeRay
+) -> None:
     dr("start", "carts")
     assert dr("start", "carts").code == 0
     assert fake.ended == [BEGUN["temp_dir"]]
 
 
-def test_start_uses_ray_from_environment_and_stop_keeps_it(
+def test_start_uses_the_ray_cluster_at_ray_address_and_stop_leaves_ray_running(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "10.0.0.1:6379")

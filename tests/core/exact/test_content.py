@@ -53,7 +53,7 @@ def add(ms: int, amount: bytes, **more: int) -> ExactOperation:
 
 
 @given(st.none() | st.binary(max_size=9), U64, U64, IDS, IDS, DONES)
-def test_content_of_an_exact_key_survives_encoding(
+def test_state_of_a_linearizable_key_is_unchanged_by_encoding_and_decoding(
     value: bytes | None, version: int, ttl_ms: int, since: bytes, forgotten: bytes, done: bytes
 ) -> None:
     content = Content(value, version, ttl_ms, since, forgotten, done)
@@ -125,7 +125,9 @@ def test_each_register_operation_gives_the_expected_result_value_and_version(
         (b"-5", b"5", 0),
     ],
 )
-def test_add_works_only_with_64_bit_integers(held: bytes, amount: bytes, total: int | None) -> None:
+def test_increment_works_only_with_64_bit_integers(
+    held: bytes, amount: bytes, total: int | None
+) -> None:
     before, _ = apply(Content(), put(1, held))
     after, answer = apply(before, add(2, amount))
     if total is None:

@@ -61,7 +61,7 @@ def test_truncated_paxos_register_or_partition_metadata_fails_validation() -> No
 @pytest.mark.parametrize(
     "kept", [0, 10, HEAD.size + 10], ids=["empty", "in the head", "in the ids"]
 )
-def test_corrupt_content_in_a_vote_is_not_proposed_again(kept) -> None:
+def test_proposer_does_not_adopt_a_corrupt_value_from_an_acceptors_reply(kept) -> None:
     def cut(source, target, message) -> bool:
         if isinstance(message, Voted) and source is stage.nodes[1]:
             message.contents[:] = [one and one[:kept] for one in message.contents]
@@ -127,7 +127,9 @@ def emptied(column: list[bytes]) -> list[bytes]:
         (Ballots, "ballots", emptied),
     ],
 )
-def test_corrupt_ballot_is_not_stored_and_raises_nothing(kind, name, change, monkeypatch) -> None:
+def test_corrupt_ballot_is_not_stored_and_does_not_crash_the_node(
+    kind, name, change, monkeypatch
+) -> None:
     def damage(source, target, message) -> bool:
         if isinstance(message, kind) and any(column := getattr(message, name)):
             column[:] = change(column)

@@ -236,7 +236,7 @@ def test_tombstone_removal_is_logged_before_the_reply_and_undone_if_logging_fail
 # Removal of clock entries (rule bounded-clocks) and of expired values (rule dated-versions).
 
 
-def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
+def test_vector_clock_entry_is_pruned_if_its_node_wrote_none_of_the_current_values() -> None:
     live = version(dot("a", 5), b"v")
     held = state(live, also_seen=[dot("b", 1), dot("c", 7)])
     at = node(k=held)
@@ -303,7 +303,7 @@ def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
     assert purged == 20
 
 
-def test_tombstones_found_far_apart_in_a_scan_are_proposed_for_removal_in_one_batch() -> None:
+def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_request() -> None:
     alive = state(version(dot("a", 1), b"v"))
     held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_PER_SLICE)}
     at = node(**held)
@@ -322,7 +322,7 @@ def test_scan_for_tombstones_covers_all_keys_within_a_tenth_of_the_grace_period(
         assert needed in ticks
 
 
-def test_old_writer_id_is_not_reused_after_a_newer_one_is_pruned_from_the_clock() -> None:
+def test_node_does_not_reuse_its_old_vector_clock_ids_after_the_newest_is_pruned() -> None:
     """A backup restores key epoch 1, and 2 is removed from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
     held = state(live, also_seen=[dot("a", 1, key_epoch=1), dot("a", 1, key_epoch=2)])
