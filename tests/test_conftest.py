@@ -91,7 +91,7 @@ def test_leftover_process_of_dead_worker_is_killed(tmp_path: Path) -> None:
 
 
 @HOW
-def test_clean_run_passes_and_unrelated_process_survives(
+def test_process_leak_check_neither_reports_nor_kills_unrelated_processes(
     tmp_path: Path, how: tuple[str, ...]
 ) -> None:
     """Neither an unrelated process nor another pytest-xdist worker counts as leaked."""

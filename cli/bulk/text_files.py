@@ -174,9 +174,9 @@ class TextReader:
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """Consume the rest of `line` if it was cut off at the length limit; otherwise return "".
+        """Skip the unread rest of an over-long `line`, and return an outline of it ("" if none).
 
-        To save memory, the returned text has "x" for each word: callers only need the row's end.
+        The outline has "x" for each word. That saves memory, and suffices to find the row's end.
         """
         # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]

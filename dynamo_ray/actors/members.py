@@ -1,8 +1,8 @@
 """The two Ray actor classes, storage node and coordinator, each of which wraps one server.
 
-Requests reach them over TCP, or as Ray calls to `handle`. When Ray restarts an actor, it runs the
-constructor with the original arguments. A restarted node reads its identity from its data directory
-and begins a new incarnation. Every dot names its incarnation, so no dot is reused (rule fresh-ids).
+Requests arrive over TCP, or as Ray calls to `handle`. Ray restarts an actor with its original
+arguments. A restarted node reads its identity from its data directory and takes a new incarnation
+id. Every version id includes the incarnation id, so none is ever reused (rule fresh-ids).
 """
 
 from __future__ import annotations

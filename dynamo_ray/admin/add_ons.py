@@ -21,7 +21,7 @@ class MergedValue(Protocol):
         """A comparison key: two CRDTs have equal keys if their visible contents are the same."""
 
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
-        """Return the write, as (payload, dot), that restores this CRDT over a key's `state`."""
+        """Return (payload, version id) of a write that resets a key from `state` to this CRDT."""
 
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value

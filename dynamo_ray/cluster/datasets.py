@@ -56,11 +56,11 @@ def read_dataset(
     key: str | Sequence[str] | None = None,
     schema: pa.Schema | None = None,
 ) -> Any:
-    """Return a Ray Dataset of a cluster's whole rows, or of its keys and values.
+    """Return a Ray Dataset that reads a cluster's data.
 
-    With `key`, the name of the key column (or several), each value is a row, whose columns have the
-    types that `write_dataset` recorded. `schema` gives the types of any columns, for rows of `load`
-    or of a client. Without `key`, the columns are `key` and `value`, as bytes.
+    By default, the columns are `key` and `value`, as bytes. If the values are table rows, pass
+    `key`, the name of the key column (or several). The columns then have the types that
+    `write_dataset` recorded. For rows that `load` or a client wrote, give the types in `schema`.
 
     Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes

@@ -192,7 +192,7 @@ class AsyncSharedFlag(_AsyncShared):
 
 
 class AsyncSharedValues:
-    """The methods of AsyncClient that open shared values, and protect them from plain writes."""
+    """The AsyncClient methods that open CRDTs, and keep ordinary puts from overwriting them."""
 
     def __init__(self) -> None:
         self._opened = OpenedKeys()

@@ -1,12 +1,12 @@
 """Reads and edits a CRDT set, dict or flag with ordinary gets and puts of its key.
 
-    addition     reserve ids for the new entries with an empty put ─► replace it with the entries
+    addition     put an empty value to reserve unique ids ─► overwrite it with the new entries
     removal      get ─► put the removals, or the whole value if that is small
     assignment   reserve ids ─► get ─► put the addition and the removal, or the whole value
 
-Small puts pile up as siblings until a client merges them into one value (*compaction*). For a large
-value, the client first announces this with a put and reads again (crdt/logic/policy.py). An edit of
-a value with a TTL always compacts it, or waits until another client has.
+These deltas pile up as siblings until a client merges them (*compaction*). So that only one client
+compacts a large value, each first writes a notice and checks for others' (crdt/logic/policy.py).
+With a TTL, every edit compacts or waits for a compaction, so that all entries expire together.
 
 No put's content depends on its own version id (dot), so a retry that is stored twice is harmless.
 """
@@ -217,9 +217,9 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return a CRDT delta with this change's additions, but not its removals.
+        """Return the additions of this edit as a CRDT delta.
 
-        Its causal context also covers the ids that this change spent on announcing compactions.
+        The delta also marks as seen the ids of this edit's bookkeeping puts (compaction notices).
         """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
@@ -233,7 +233,7 @@ class _Change:
         return await self._announce_compaction(found)
 
     async def _announce_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Try to become the one client that compacts the key. Return (latest read, success)."""
+        """Try to claim the right to merge the key's siblings. Return (latest read, True if won)."""
         if policy.first_notice(state_of(found)) is not None:
             return found, False
         try:
@@ -263,7 +263,7 @@ class _Change:
         return await self._write(found, should_compact, must_compact)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
-        """Return (merge of the siblings read, this edit as a CRDT delta, entries removed)."""
+        """Compute the edit from a read. Return (current CRDT, delta to write, entries removed)."""
         siblings = {payload: decode(payload) for payload in found.values}
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
@@ -326,9 +326,9 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client to rewrite the value with a fresh TTL and `change` included.
+        """Wait until another client has merged the put `change` into the CRDT and renewed its TTL.
 
-        Returns None on success, or else the key's latest read, so that the caller can rewrite it.
+        Returns None on success. Otherwise returns the latest read, for the caller to do so itself.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -369,7 +369,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Rewrite the whole value with `change` and a fresh TTL, then notify waiting clients."""
+        """Write the whole edited CRDT to renew its TTL, and tell clients that wait for that."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -408,7 +408,10 @@ class _Change:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Wait for another client to compact. Return None if it progresses, else the last read."""
+        """Wait for another client to merge the key's siblings.
+
+        Returns None if that makes progress. Otherwise returns a read, for the caller to merge.
+        """
         found = await self._get()
         state = state_of(found)
         notice = policy.first_notice(state)

@@ -85,7 +85,7 @@ def hashed_rows(rows: pa.Table, column: str, groups: int) -> pa.Table:
 
 
 def distinct_rows(rows: pa.Table) -> pa.Table:
-    """Keep one row per key, sorted by digest, so that a rerun gives the same order."""
+    """Drop rows with duplicate keys. Sort by key hash, so that a rerun gives the same order."""
     digests = rows[DIGEST].to_pylist()
     places = {digest: at for at, digest in reversed(list(enumerate(digests)))}
     return rows.take(pa.array([places[digest] for digest in sorted(places)], pa.int64()))

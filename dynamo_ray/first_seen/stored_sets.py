@@ -1,8 +1,8 @@
 """Creates, checks and deletes the stored deduplication sets of `first_seen` (see logic/keys.py).
 
-A set is stored as a log of its contents, plus an id key that points to the log. Creation writes the
-id key last. Deletion first marks the log as VOID, and removes that mark last. So a non-empty log
-with neither an id key nor the mark always means damage, never an operation in progress.
+A set is an append-only log, plus an id key that points to the log. Creation writes the id key last.
+Deletion flags the log as VOID first, and removes the flag last. Damage can thus be told from an
+operation in progress: only damage leaves a non-empty log with neither an id key nor that flag.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class StoredSet:
         return b"%b%b:" % (self._logs, id_.value or b"")
 
     async def open(self) -> ExactFound:
-        """Return the set's id, and create the set if there is none. Raises if it is damaged."""
+        """Open or create the deduplication set, and return its id. Raises if the set is damaged."""
         while True:
             id_ = await self._get(self._id_key)
             if await self._is_damaged(id_):
@@ -76,10 +76,10 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset the set's checksum if the set was restored from a backup. Return True if so.
+        """Reset a deduplication set's checksum after a restore from backup. Return True if reset.
 
-        A backup is not atomic, so the checksum may cover data that it lacks. A restore (or the
-        `accept-loss` command) is detected by a jump in the version of `id_`, the set's stored id.
+        Backups are not atomic, so the restored checksum may not match the restored data. A restore
+        (or `accept-loss`) shows as a jump in the version of `id_`, the key that holds the set's id.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -114,7 +114,7 @@ class StoredSet:
                 await self._delete_log(log)
 
     async def _is_damaged(self, id_: ExactFound) -> bool:
-        """Return whether the key that holds the set's id (read as `id_`) was lost or corrupted."""
+        """Return whether `id_`, the pointer to a deduplication set's data, is lost or corrupt."""
         if id_.value is not None:
             log = self.log_of(id_)
             if not keys.is_id(id_.value):
@@ -150,7 +150,7 @@ class StoredSet:
         return is_bare and not await self._has_keys(log)
 
     async def _create(self) -> ExactFound | None:
-        """Create the set and return its id, or None if another call was faster."""
+        """Create the deduplication set. Return its id, or None if a concurrent call created it."""
         id_ = keys.new_id(runtime.random_bytes(keys.ID_BYTES))
         log = self.log_of(ExactFound(id_, 0))
         first = {
@@ -174,7 +174,7 @@ class StoredSet:
         await self._exact.delete(log + VOID)
 
     async def _each_log(self) -> AsyncIterator[bytes]:
-        """Yield the key prefix of each log that holds this set's contents, or once held them."""
+        """Yield the key prefixes of this deduplication set's current and leftover data."""
         after = None
         while listed := await self._list(self._logs, after, 1):
             id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")

@@ -1,7 +1,6 @@
 """Keeps a forked process from using the state of its parent.
 
-Python's fork hooks are not enough for that, because servers such as uWSGI fork without running
-them. So state is also tied to the process id.
+State is also tied to the process id, as servers such as uWSGI fork without Python's fork hooks.
 """
 
 from __future__ import annotations

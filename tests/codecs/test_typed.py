@@ -137,7 +137,7 @@ def test_defaults_that_pydantic_did_not_validate_are_accepted() -> None:
     assert (back.spare, back.price) == ("l", 0)
 
 
-def test_objects_codec_reads_records_as_dicts() -> None:
+def test_untyped_codec_decodes_stored_class_instances_as_dicts() -> None:
     assert OBJECTS.decode(codec(Item).encode(Item("a", Size.SMALL))) == {"name": "a", "size": "s"}
     assert OBJECTS.decode(codec(User).encode(User(friends=[User()])))["friends"][0]["name"] == "a"
 
@@ -147,7 +147,7 @@ def test_numpy_scalar_becomes_the_declared_type() -> None:
 
 
 @pytest.mark.parametrize("value, data", [("a", b"a"), (b"a", b"a"), (-7, b"-7"), (0.1, b"0.1")])
-def test_simple_types_are_stored_as_other_clients_store_them(value: Any, data: bytes) -> None:
+def test_simple_types_are_encoded_as_plain_interoperable_bytes(value: Any, data: bytes) -> None:
     assert codec(type(value)).encode(value) == data
     assert repr(codec(type(value)).decode(data)) == repr(value)
 

@@ -118,7 +118,7 @@ def test_undecodable_crdt_is_read_into_a_dataset_as_raw_bytes_and_can_be_copied(
     assert set(client.get(f"copied/{bad}").values) == set(stored)
 
 
-def test_resolver_gets_all_crdt_siblings_as_one_value_and_a_non_crdt_sibling_separately(
+def test_conflict_resolver_sees_a_crdt_and_a_concurrent_plain_value_as_two_siblings(
     cluster, client
 ):
     client.put("mixed", b"plain")
@@ -137,5 +137,5 @@ def test_resolver_gets_all_crdt_siblings_as_one_value_and_a_non_crdt_sibling_sep
         assert len(conflict.value.siblings) == 2
 
 
-def test_repr_of_a_read_does_not_count_siblings_as_values(client):
+def test_repr_of_a_crdt_read_result_shows_one_value_instead_of_its_siblings(client):
     assert repr(client.get("good/cart")) == "Found(shared value)"

@@ -50,7 +50,7 @@ def test_discard_of_an_absent_item_writes_nothing_to_a_large_set(copies):
     assert copies.states[0] == before
 
 
-def test_discard_of_an_absent_item_succeeds_even_if_the_compacted_set_is_too_large(copies):
+def test_discard_of_an_absent_item_succeeds_even_if_the_set_is_too_large_to_rewrite(copies):
     copies.run(copies.set.add("milk"))
     call = Call(copies.set.discard("absent"))
     copies.step(call, 0)

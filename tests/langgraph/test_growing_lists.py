@@ -190,7 +190,7 @@ def test_new_checkpoint_does_not_depend_on_the_list_data_of_a_deleted_checkpoint
 
 
 @pytest.mark.parametrize("flush_bytes", [1, 10_000])
-def test_thread_keeps_the_newer_format_version_while_old_checkpoints_have_chunked_lists(
+def test_storage_format_is_not_downgraded_while_an_old_checkpoint_needs_the_newer_one(
     in_virtual_time, monkeypatch, flush_bytes
 ):
     monkeypatch.setattr(paging, "FLUSH_BYTES", flush_bytes)
@@ -224,7 +224,7 @@ def test_encrypted_list_is_stored_whole(in_virtual_time):
     in_virtual_time(scenario, serde=EncryptedSerializer(cipher))
 
 
-def test_checkpoint_listing_counts_the_full_size_of_list_values_toward_its_batch_limit(
+def test_checkpoints_with_long_lists_are_fetched_in_batches_of_limited_byte_size(
     in_virtual_time, monkeypatch
 ):
     monkeypatch.setattr(history, "BATCH_BYTES", 60_000)

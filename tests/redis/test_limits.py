@@ -151,7 +151,7 @@ def test_malformed_client_input_leaves_the_server_usable(tmp_path):
 
 
 @pytest.mark.parametrize("piece", [b"\n", b"PING\r\n", b"PING" + b" a" * 2000 + b"\n"], ids=len)
-def test_a_backlog_of_input_is_handled_over_many_turns_of_the_loop(tmp_path, piece):
+def test_large_input_is_parsed_in_steps_so_that_it_does_not_block_the_event_loop(tmp_path, piece):
     async def scenario():
         async with serving(tmp_path) as cluster:
             await cluster.redis()

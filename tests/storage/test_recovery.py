@@ -94,7 +94,7 @@ TRUTH = replayed(one for group in GROUPS for one in group)
 
 
 @pytest.mark.extended
-def test_start_finds_exactly_the_whole_frames_of_a_torn_log() -> None:
+def test_recovery_of_a_truncated_log_returns_exactly_its_complete_records() -> None:
     disk = written()
     content = disk.read(FIRST)
     ends = [SEGMENT_BYTES] + [one.end for one in frames_in(disk)]
@@ -129,7 +129,7 @@ def test_torn_segment_header_is_recovered_as_an_empty_log() -> None:
         assert held(looked_at(begun.killed())) == replayed([record(1)])
 
 
-def test_hints_are_recovered_and_removed_with_their_copies() -> None:
+def test_log_replay_restores_only_the_hinted_handoffs_that_are_still_pending() -> None:
     found = looked_at(written(GROUPS[:3]))
     assert found.hints == {b"key 2": b"node-abc" * 2}
     assert looked_at(written()).hints == {}
@@ -394,7 +394,7 @@ def test_recovery_ignores_a_log_file_written_by_another_node() -> None:
     assert disk.read(SECOND) == foreign.read(FIRST), "the foreign segment must be left unchanged"
 
 
-def test_two_damaged_headers_at_the_end_are_not_taken_for_a_crash() -> None:
+def test_corrupt_file_and_record_headers_at_the_log_end_are_not_taken_for_a_torn_write() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=SEGMENT_BYTES + 1)
     for n in range(2):

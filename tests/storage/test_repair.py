@@ -155,7 +155,7 @@ def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
             assert content in kept, (path, at, "the damaged file must be quarantined in full")
 
 
-def test_log_truncated_after_a_clean_shutdown_leaves_partitions_incomplete_despite_repair() -> None:
+def test_repair_flags_possible_data_loss_if_the_log_was_truncated_after_a_clean_shutdown() -> None:
     cut = DISK.killed()
     cut.truncate(SEGMENTS[-1], cut.size(SEGMENTS[-1]) - 3)
     repair(cut)
@@ -288,7 +288,7 @@ def test_invalid_row_with_valid_checksum_is_quarantined_by_repair(why: str, wher
     assert any((bad.state or b"") in one for one in kept)
 
 
-def test_malformed_hints_quarantine_their_partition() -> None:
+def test_log_record_with_malformed_handoff_hints_marks_its_partition_as_damaged() -> None:
     disk = DISK.killed()
     odd = encode_batch([written_by_a_node(30)._replace(hints=b"node-abc" + b"odd")])
     last = SEGMENTS[-1]

@@ -9,7 +9,9 @@ from dynamo_ray.wire.tick_alignment import until_next_tick
 
 
 @pytest.mark.parametrize("now", [0.0, 1234.56, 1234.5749, 1234.5751, 99.9999, 7.05])
-def test_timers_are_aligned_to_common_ticks(now: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_periodic_timers_fire_at_multiples_of_their_interval(
+    now: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(runtime, "monotonic", lambda: now)
     wait = until_next_tick(0.1)
     assert 0.0499 < wait < 0.1501

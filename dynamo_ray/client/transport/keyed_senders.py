@@ -1,8 +1,7 @@
-"""The fast path of a client that sends each key to a coordinator on a machine that stores the key.
+"""A client's fast path for sending each operation to a coordinator on a machine that has its key.
 
-Such routing spreads concurrent operations over many coordinators, so batches would hold one or two
-keys and cost more than they save. The C extension therefore pipelines single operations, with one
-sender per coordinator, until a coordinator has enough operations in flight for batching.
+Such routing spreads operations over many coordinators, so batches would be too small to pay off.
+The C extension instead pipelines single operations, until a coordinator has enough to batch them.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the C sender for `key` if a blocking caller may use its socket now, else None."""
+        """Return a C sender with which the calling thread can send `key` itself, or None."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -64,7 +63,10 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Open the fast-path sender that a blocking call last lacked; None if it is unavailable."""
+        """Return a C sender that blocking calls can use from their own thread, or None.
+
+        It is opened to the coordinator of the last key for which `lent_for` found no sender.
+        """
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

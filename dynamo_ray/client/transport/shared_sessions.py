@@ -1,8 +1,7 @@
 """Shares one session among all clients of the same cluster in an event loop.
 
-A new client first opens its own session, so that it fails immediately if the cluster is unreachable
-or the token is wrong. If the loop already has a session with that cluster, the client then switches
-to it and closes its own.
+A new client first opens its own session, to fail at once on an unreachable cluster or a bad token.
+If the loop already has a session with that cluster, the client then uses it and closes its own.
 """
 
 from __future__ import annotations

@@ -23,9 +23,9 @@ _ID = Struct(">QQ")  # the timestamp; the client id and the counter
 class IdGenerator:
     """Generates one client's operation ids, and tracks which operations are unfinished.
 
-    Any thread may call the `*_in_thread` methods and read `settled_ms`. There is no lock, because a
-    signal handler may use the client. Ids are unique all the same. At worst, a race makes a new id
-    look finished, and owners then refuse it like one that is too old.
+    Any thread may call the `*_in_thread` methods and read `settled_ms`. There is no lock, as it
+    could deadlock a signal handler that uses the client. A race never duplicates an id. At worst,
+    a new operation is taken for finished, and the replicas refuse it as too old.
     """
 
     def __init__(self, client: bytes) -> None:
@@ -49,7 +49,7 @@ class IdGenerator:
         return [_ID.pack(latest_ms, bits + n % COUNTER_RANGE) for n in islice(numbers, count)]
 
     def begin_in_thread(self, wall_ms: int, caller: object) -> bytes:
-        """Return a new operation id, which is unfinished until `end_in_thread(caller)`."""
+        """Return a new operation id, from any thread. Call `end_in_thread(caller)` when done."""
         latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
         self._open_in_threads[caller] = self._latest_ms = latest_ms
         return _ID.pack(latest_ms, self._client_bits + next(self._numbers) % COUNTER_RANGE)

@@ -33,10 +33,10 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
-        """Store a node's reply (`minted`), which has the versions it created for a batch of puts.
+        """Record the versions that a node created for a batch of puts. `w` is the write quorum.
 
-        Puts that may be applied twice (retries, or `may_repeat`) get a deduplication marker. Return
-        True if one was added, because that node then needs it too. `w` is the write quorum.
+        If a put may be applied twice (a retry, or `may_repeat`), its clock is tagged so that
+        duplicates can be recognised. Returns True if the node must be sent the tagged versions.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.

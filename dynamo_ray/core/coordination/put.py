@@ -1,12 +1,11 @@
 """The state machine of a put: one owner mints (assigns) the version, and the others get copies.
 
-A node counts towards W once it has persisted the version. The copy for an unresponsive or
-overloaded owner goes to a stand-in (fallback replica), which counts towards W unless the put is
-strict (Dynamo §4.5, §4.6). Without a stand-in, the owner is retried until the deadline. An owner
-that is already suspected gets a strict put only if the other owners do not suffice.
+A node counts towards W once it has persisted the version. If an owner is unresponsive or
+overloaded, a stand-in (fallback replica) gets its copy (Dynamo §4.5, §4.6); if there is none, the
+owner is retried until the deadline. A *strict* put counts only owners towards W, and tries owners
+that are suspected to be down only if the others are too few.
 
-A put is reported as failed only if no node can have applied it. Otherwise it is reported as
-successful or as "outcome unknown" (rule known-outcomes).
+A put that any node may have applied never fails: at worst it is "unknown" (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -103,9 +102,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Withdraw this batch of puts from `node`, because its keys no longer share their owners.
+        """Handle `node`'s reply that the batch's keys no longer have the same preference list.
 
-        Return True if no other node is applying the batch, so that it can be regrouped by owners.
+        Return True if the caller may now split the batch, because no other node is applying it.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -209,7 +208,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the healthy owners, plus as many usable fallback replicas as needed to reach W."""
+        """Count the nodes that could acknowledge the put. Fallback replicas count only up to W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners

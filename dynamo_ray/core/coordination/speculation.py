@@ -73,7 +73,7 @@ class Speculation:
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Update the hedging budget and latency estimate from puts that C code sent to `node`."""
+        """Record fast-path puts to `node`, whose number and latencies determine when to hedge."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         self._sample(node, took_s)
 
@@ -83,7 +83,10 @@ class Speculation:
                 self._latencies[node].add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
-        """Start the timer for hedging a put. Return how soon (in s) `node` must start the put."""
+        """Start the hedging timer of a put sent to `node`.
+
+        Returns the time in seconds after which `node` should drop the put if it has not begun it.
+        """
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO)

@@ -38,7 +38,7 @@ class Step(Enum):
 
 
 class Compaction:
-    """One attempt, led by this node, to remove a partition's tombstones from the given owners."""
+    """The state machine of one round of tombstone garbage collection in a partition."""
 
     def __init__(
         self,

@@ -144,7 +144,7 @@ class ExactOwner:
         now_ms: int,
         no_room: Refused | None = None,
     ) -> list[Effect]:
-        """Start linearizable operations. The caller must deliver any messages to this node."""
+        """Start linearizable operations. The returned effects may include messages to self."""
         if self.proposer.in_flight >= self._max_in_flight:
             return [Reply(to, TOO_MANY_OPERATIONS)]
         self._gc.on_operations(len(message.keys))
@@ -180,7 +180,7 @@ class ExactOwner:
     def on_accepted(
         self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
-        """Handle a reply to a Paxos Accept. The caller must deliver any messages to this node."""
+        """Handle a reply to a Paxos Accept. The returned effects may include messages to self."""
         if self._remover.has_sent(request):
             self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
             return self._remover.on_accepted(node, request, reply)

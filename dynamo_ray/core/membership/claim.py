@@ -165,7 +165,7 @@ class _Flow:
         return self._excess[member], member
 
     def _edges_of(self, source: int) -> dict[int, int]:
-        """Return {node that can take a replica from `source`: index of that replica's group}."""
+        """Map each node to which `source` can move a replica to that replica's index in `_arcs`."""
         edges: dict[int, int] = {}
         for arc in self._arcs_of[source]:
             for target in self._arcs[arc][1]:

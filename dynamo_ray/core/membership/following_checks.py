@@ -1,7 +1,6 @@
-"""The checks that must pass before a node is replaced without an operator.
+"""The safety checks before a lost node is replaced automatically.
 
-Each check takes an observation and the lost node. It returns why the node must stay, or "" if it
-has no objection.
+Each check returns why the node must not be replaced now, or "" if it may be.
 """
 
 from __future__ import annotations

@@ -45,10 +45,7 @@ class Voted:
 
 
 class KeyVote(NamedTuple):
-    """An owner's reply to a CASPaxos read, prepare or accept for one exact key.
-
-    `done` is True if the owner granted the request, and False if it refused.
-    """
+    """An acceptor's reply to a CASPaxos request for one key. `done` is False if it refused."""
 
     done: bool
     acceptor_ids: bytes = b""  # the owner's, if they differ or it cannot vote
@@ -117,7 +114,7 @@ class RecoveredRegisters:
 
 @value
 class TransferRegisters:
-    """A page of exact keys' Paxos state, sent to the node that takes over a partition replica."""
+    """A batch of keys with their Paxos state, sent to the new owner of a partition replica."""
 
     KIND: ClassVar[int] = 68
     partition: int
@@ -135,9 +132,9 @@ class RegistersTransferred:
 
 @value
 class Forget:
-    """A request that an owner delete the registers of exact keys that hold only a tombstone.
+    """A request that an acceptor garbage-collect the Paxos state of deleted keys.
 
-    A register is deleted only if its accepted ballot still equals the key's entry in `ballots`.
+    A key is dropped only if its accepted ballot still equals its entry in `ballots`.
     """
 
     KIND: ClassVar[int] = 70
@@ -167,7 +164,7 @@ class ListBallots:
 
 @value
 class Ballots:
-    """A page of an owner's exact keys with their accepted ballots, sorted by key."""
+    """An acceptor's reply to ListBallots: a sorted batch of keys, with their accepted ballots."""
 
     KIND: ClassVar[int] = 91
     keys: Sequence[bytes]

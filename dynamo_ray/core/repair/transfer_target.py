@@ -1,12 +1,11 @@
 """Receives a slot (a partition replica), and cleans up partitions that the node does not own.
 
-When the source has sent all data of a slot, the target fsyncs it and records on disk that it must
-keep that data. Without this record (a *grant*), the cleanup could delete the data before the
-target learns that it owns the slot. See the rule synced-transfer in docs/internals/invariants.md.
+Once all data has arrived, the receiver fsyncs it and durably records that it must keep it. Without
+this record (a *grant*), the cleanup could delete the data before the receiver learns that it is the
+new owner. See the rule synced-transfer in docs/internals/invariants.md.
 
-The cleanup handles a few keys per tick. If the node gave the partition away and the target has
-confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed transfer,
-it may hold the only copies, so it first delivers them to the owners by hinted handoff.
+The cleanup deletes a few keys per tick. Unless the new owner has confirmed a transfer (release.py),
+they may be the only copies, so they are first delivered to their owners by hinted handoff.
 """
 
 # A grant holds, even across restarts, until the slot's generation changes. Until then the target
@@ -96,9 +95,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return which replica an incoming transfer moves, or None if its `token` is unknown.
+        """Identify the replica that an incoming transfer moves; return None for an unknown `token`.
 
-        The result is the replica's index in the ring's owner table, and the version of that entry.
+        The result is (its index in the ring's table of replica owners, the version of that entry).
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

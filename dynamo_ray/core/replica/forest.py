@@ -110,9 +110,9 @@ class MerkleForest:
             self._ready[partition] = self._ticks
 
     def is_ready(self, partition: int) -> bool:
-        """Continue updating the partition's Merkle tree, and return whether the update is done.
+        """Do one step of refreshing the partition's Merkle tree. Return True once it is finished.
 
-        The updated tree includes all writes made before the update began, but may lack later ones.
+        The tree then includes all writes made before the refresh began, but may lack later ones.
         """
         if self._ready.pop(partition, -READY_TICKS) + READY_TICKS > self._ticks:
             return True
@@ -130,7 +130,7 @@ class MerkleForest:
         return self._advance(partition)
 
     def is_up_to_date(self, partition: int) -> bool:
-        """Continue updating the partition's Merkle tree. Return whether it includes every write."""
+        """Do one step of refreshing a Merkle tree. Return True if it covers all writes so far."""
         self._flush_dirty()
         self._ready.pop(partition, None)
         if not self.is_ready(partition):

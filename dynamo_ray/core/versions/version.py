@@ -1,7 +1,7 @@
 """The canonical byte encoding of a key's state, which consists of its clock and its siblings.
 
-States stay encoded in memory, in the log and on the wire. Two states are equal if and only if their
-bytes are equal. The layout is as follows, with big-endian integers:
+States stay encoded in memory, in the log and on the wire, and are equal exactly if their bytes are.
+A *dot* is a version's id, the pair (writer, counter). The layout, with big-endian integers:
 
     head      u8 format = 1 · three u32 counts: writers, extra dots, versions
     writers   writer id (30 bytes) · u64 counter in the version vector, or 0           sorted
@@ -9,9 +9,8 @@ bytes are equal. The layout is as follows, with big-endian integers:
     versions  u32 writer index · u64 counter · u8 kind · u64 wall ms · u64 expiry ms (0: never)
               · put id (16 bytes) · u32 length · payload                               sorted by dot
 
-A context is encoded as a state without versions. Nearly every state is *simple*: it has one writer
-and one version, and that version is the writer's latest event. Merge and mint read simple states at
-fixed offsets instead of decoding them.
+A context is a state without versions. Nearly every state is *simple*: it has one writer and only
+that writer's latest version. Merges and puts read such states at fixed offsets, without decoding.
 """
 
 from __future__ import annotations
@@ -84,14 +83,14 @@ class Version(NamedTuple):
 
 @value
 class State:
-    """A key's clock and its siblings, sorted by dot; the clock covers every sibling's dot."""
+    """A key's stored state: its siblings, sorted by version id, and a clock that covers them."""
 
     clock: Clock = EMPTY
     versions: tuple[Version, ...] = ()
 
 
 class MalformedStateError(ValueError):
-    """Raised for bytes that are not the canonical form of any state."""
+    """Raised if bytes are not a valid, canonical encoding of a key's clock and versions."""
 
 
 def _corrupt(reason: str) -> MalformedStateError:
@@ -304,7 +303,7 @@ def _purged_simple(state: bytes) -> bytes:
 
 
 def values(state: State) -> tuple[bytes, ...]:
-    """Return the distinct values of a state's versions, in the order of their dots."""
+    """Return the distinct values of a key's siblings, ordered by version id (dot)."""
     return tuple(dict.fromkeys(v.payload for v in state.versions if v.kind == Kind.VALUE))
 
 

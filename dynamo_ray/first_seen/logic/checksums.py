@@ -1,9 +1,9 @@
-"""Encodes the length and checksum of a deduplication set's log, to detect lost or altered data.
+"""The record that detects lost or altered data in the append-only log of a deduplication set.
 
-    u8 format = 1 · u64 number of segments · their checksum (16 bytes) · u64 version of the set's id
-    · checksum of the log's key prefix and the fields before (16 bytes)
+    u8 format = 1 · u64 number of appends (segments) · their hash chain (16 bytes)
+    · u64 version of the key that holds the set's id · checksum of these fields (16 bytes)
 
-A segment is one append to the log. The segments' checksum is a hash chain seeded with the prefix.
+Both hashes are seeded with the log's key prefix, so a record is valid for only one log.
 """
 
 from __future__ import annotations

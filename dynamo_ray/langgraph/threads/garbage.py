@@ -1,8 +1,8 @@
 """Pure functions that decide which stored data of a LangGraph thread can be deleted.
 
-Callers must list the thread's keys first, and read its root record (`head`) *afterwards*. A key is
-written only while that record names the key's prefix and writer, and neither is ever reused. So a
-key that is found to be unused stays unused, and no decision depends on a clock.
+Callers must list the thread's keys *before* they read its root record (`head`). That record says
+which graph run may write, and under which key prefixes. Run numbers and prefixes are never reused,
+so a key that is found to be unused stays unused, and no decision depends on a clock.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def latest_only(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def survivors(entries: Sequence[Entry], keeps: Callable[[CheckpointEntry], bool]) -> list[Entry]:
-    """Return the log entries that survive a prune: checkpoints that pass `keeps`, with writes.
+    """Prune a LangGraph thread's history to the checkpoints that `keeps` selects and their writes.
 
     LangGraph rebuilds a `DeltaChannel` by replaying the writes of earlier checkpoints, so those
     checkpoints survive too, hidden from users by `is_hidden`. The entries keep their order.

@@ -44,7 +44,7 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Continue the rebuild once the local node has merged or refused the fetched keys.
+        """Continue rebuilding a partition after this node stored or refused a peer's keys.
 
         This imitates `Connection.reply`: `call` is the partition, and `kind` the reply's type.
         """

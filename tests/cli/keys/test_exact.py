@@ -245,7 +245,7 @@ def test_load_as_linearizable_keys_keeps_only_the_first_of_concurrent_values(
     assert dr("get", "e-two", "--exact").out == b"first"
 
 
-def test_where_and_verify_show_the_voting_replicas_of_a_linearizable_key(
+def test_where_and_verify_commands_report_whether_a_linearizable_key_has_a_quorum(
     dr: Command, fragile: Threaded
 ) -> None:
     for i in range(20):

@@ -133,7 +133,7 @@ def test_a_cluster_handle_backs_up_and_restores(
         assert "use the prefix 'langgraph/head/t1/'" in caplog.text
 
 
-def test_restore_reports_the_keys_that_a_prefix_selects_and_those_not_backed_up(
+def test_restore_lists_the_keys_matching_a_prefix_and_warns_if_the_backup_is_partial(
     dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
 ) -> None:
     inside("fragile", fragile)

@@ -33,7 +33,7 @@ def answer(setup, put_reply=lambda: PUT_DONE):
     setup.coordinator.answer = lambda asked: found if isinstance(asked, ClientGet) else put_reply()
 
 
-def test_update_needs_no_event_loop_and_keeps_options_context_and_expiry(setup):
+def test_blocking_update_bypasses_the_event_loop_and_preserves_quorums_context_and_ttl(setup):
     answer(setup)
     with blocked_loop(setup):
         client = setup.client.with_options(r=1, w=3)

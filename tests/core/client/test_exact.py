@@ -88,7 +88,9 @@ def test_client_can_be_configured_to_timestamp_new_writes_without_correcting_clo
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_clock_skew_estimate_is_not_changed_by_the_refusal_of_a_write_that_did_not_use_it() -> None:
+def test_clock_skew_estimate_is_kept_when_a_write_with_an_uncorrected_timestamp_is_refused() -> (
+    None
+):
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
@@ -103,7 +105,7 @@ def test_ids_stay_unique_if_the_clock_is_set_back_to_the_same_time_twice() -> No
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_client_does_not_declare_a_pending_write_finished_after_its_clock_is_set_back() -> None:
+def test_client_still_tracks_a_write_as_pending_after_its_clock_is_set_back() -> None:
     client = ExactClient(ME, keeps_own_time=True)
     earlier = client.start([ADD], NOW)
     client.on_time(NOW + 5000)
@@ -116,7 +118,7 @@ def test_client_does_not_declare_a_pending_write_finished_after_its_clock_is_set
 BROKEN_RULES = {
     "ids of an earlier client id end those of the current one": (
         (IdGenerator, "has_made", lambda *_: True),
-        test_client_does_not_declare_a_pending_write_finished_after_its_clock_is_set_back,
+        test_client_still_tracks_a_write_as_pending_after_its_clock_is_set_back,
     ),
     "unknown outcomes are retried": (
         (exact, "may_retry", lambda code, is_write: True),
@@ -136,7 +138,7 @@ BROKEN_RULES = {
     ),
     "any refusal sets the corrected time back": (
         (ExactClient, "on_reply", lambda c, done, ms, _: c._corrected.learn(done.clock, ms, True)),
-        test_clock_skew_estimate_is_not_changed_by_the_refusal_of_a_write_that_did_not_use_it,
+        test_clock_skew_estimate_is_kept_when_a_write_with_an_uncorrected_timestamp_is_refused,
     ),
     "the client id stays when the clock is set back": (
         (exact, "IdGenerator", lambda _: IdGenerator(ME)),

@@ -87,7 +87,7 @@ def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
     assert failure.code == Code.UNAVAILABLE and "disks" in failure.text
 
 
-def test_key_refused_as_overloaded_has_an_unknown_outcome_only_if_possibly_written() -> None:
+def test_overload_error_becomes_outcome_unknown_if_an_earlier_attempt_may_have_written() -> None:
     busy = [0, int(Code.OVERLOADED), 0]
     for maybe_applied, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
         it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), maybe_applied)

@@ -176,7 +176,7 @@ def test_target_issues_a_unique_token_for_each_transfer_even_across_restarts() -
     assert len(set(tokens)) == 3
 
 
-def test_node_refuses_incoming_transfers_while_it_has_no_incarnation_number() -> None:
+def test_node_refuses_incoming_transfers_while_it_cannot_issue_unique_transfer_ids() -> None:
     """It could only issue a token of an earlier incarnation, whose data may be lost."""
     at = World(ALONE, {})
     at.nodes[B].replica.dots.end()
@@ -217,7 +217,7 @@ def test_former_owner_deletes_a_bounded_number_of_transferred_keys_per_tick() ->
     assert at.held(B) == {}
 
 
-def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
+def test_non_owner_deletes_its_copy_of_a_key_only_once_all_owners_have_it() -> None:
     """After a failed transfer or a replacement, the stray copies may be the only ones."""
     at = World(SHARED, {C: [keys(3)]})
     at.away = frozenset({B})
@@ -259,7 +259,7 @@ def test_source_sends_transferred_keys_to_the_replacement_of_a_lost_target() -> 
     assert at.held(C) == keys(3) and at.held(A) == {}
 
 
-def test_node_keeps_keys_after_hinted_handoff_if_their_partition_is_moving_to_it() -> None:
+def test_node_that_is_receiving_a_partition_does_not_delete_its_keys_after_hinted_handoff() -> None:
     """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):
@@ -270,7 +270,7 @@ def test_node_keeps_keys_after_hinted_handoff_if_their_partition_is_moving_to_it
     assert isinstance(at.ask(C, commit(FIRST, token)), TransferCommitted)
 
 
-def test_cleanup_of_an_unowned_partition_keeps_copies_with_hints() -> None:
+def test_cleanup_of_an_unowned_partition_keeps_keys_that_await_hinted_handoff() -> None:
     at = moved()
     at.nodes[A].replica.hints.add(B, b"k0001", 0, 10)
     at.away = frozenset({B, C, D})

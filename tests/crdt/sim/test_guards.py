@@ -161,7 +161,9 @@ def test_simulation_fails_if_any_crdt_safeguard_is_disabled(guard, first_seed):
     guard.check(first_seed)
 
 
-def test_crdts_need_not_reserve_item_ids_in_advance_if_no_put_is_applied_twice(monkeypatch):
+def test_crdt_simulation_without_duplicate_puts_passes_with_the_duplicate_safeguard_off(
+    monkeypatch,
+):
     entries_are_named_by_their_own_put(monkeypatch)
     result = run_seed(
         1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False

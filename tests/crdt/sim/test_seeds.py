@@ -18,7 +18,7 @@ SMALL = Plan(clients=0, shared_clients=2, think_us=20 * MS, small_bytes=0)
 
 
 @pytest.mark.timeout(0)
-def test_random_fault_schedules_violate_no_invariant_of_shared_values(seeds):
+def test_random_fault_schedules_violate_no_crdt_invariant(seeds):
     results = [run_shared_seed(seed) for seed in range(max(10, len(seeds) // 4))]
     assert [result.report() for result in results if not result.ok] == []
     total = SharedCounts(*map(sum, zip(*(result.shared for result in results), strict=True)))
@@ -36,7 +36,7 @@ def test_last_copy_of_a_crdt_survives_losing_the_target_node_of_a_partition_tran
     assert result.ok, result.report()
 
 
-def test_shared_values_survive_nodes_that_join_leave_and_are_replaced():
+def test_crdts_stay_correct_while_nodes_join_leave_and_are_replaced():
     plan = Plan(
         nodes=4,
         newcomers=2,
@@ -59,7 +59,7 @@ def test_shared_values_survive_nodes_that_join_leave_and_are_replaced():
     assert len(result.faults) == len(schedule) and result.shared.acknowledged > 30
 
 
-def test_a_run_with_shared_values_is_deterministic():
+def test_crdt_simulation_is_deterministic():
     first, again = (run_seed(1, SMALL, shared_kinds=("dict",)) for _ in range(2))
     assert first.ok and first.digest == again.digest
 
