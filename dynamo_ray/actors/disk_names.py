@@ -65,7 +65,7 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """Delete the disk's name file, then `folder` if empty. Does nothing if node data remains."""
+    """Delete the file that identifies a disk, and `folder` if empty, unless node data remains."""
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
@@ -73,7 +73,7 @@ def delete_name(folder: Path) -> None:
 
 
 def check(folder: Path, machine: str) -> None:
-    """Raise DataDirectoryError unless `folder` is on the disk that is named `machine`."""
+    """Check that the right disk, named `machine`, holds `folder`, or raise DataDirectoryError."""
     if (found := name_in(folder)) != machine:
         raise DataDirectoryError(
             f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"

@@ -1,7 +1,7 @@
-"""The `--follow-machines` setting and its journal of node changes, in Ray's key-value store.
+"""Stores the setting and journal of automatic node addition and replacement (`--follow-machines`).
 
-That store has no compare-and-swap, but it can create a key only if the key is absent. So each
-version of the journal has a key of its own, and the highest version counts.
+Both are in Ray's key-value store, which has put-if-absent but no compare-and-swap. So each version
+of the journal has a key of its own, and the highest version is the current one.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def read_journal(cluster_id: bytes) -> Journal:
 
 
 def write_journal(cluster_id: bytes, journal: Journal) -> bool:
-    """Save the journal of automatic node changes; return False if another writer was first."""
+    """Save the journal of automatically added and replaced nodes. Return False on a conflict."""
     key, packed = f"{cluster_id.hex()}/{journal.version:016x}", msgpack.packb(journal.to_dict())
     if ray_internals.kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
         return False

@@ -1,7 +1,7 @@
-"""Arrow tables in the objects format: IPC streams without the features that are unsafe to read.
+"""Serializes Arrow tables as IPC streams, and rejects streams that are unsafe to read.
 
 Arrow's reader decompresses buffers of any size, and calls the code of registered extension types,
-some of which unpickle. It has no option against either, so the metadata is checked first.
+some of which unpickle. Neither can be turned off, so the metadata is checked first.
 """
 
 from __future__ import annotations

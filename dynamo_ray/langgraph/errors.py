@@ -24,7 +24,7 @@ class ThreadBusyError(ThreadConflictError):
 
 
 class TurnLostError(ThreadConflictError):
-    """A run was refused because the `saver.turn` lock under which it began is no longer held."""
+    """A graph run was refused because its lock on the LangGraph thread (`saver.turn`) was lost."""
 
 
 class UnreadableDataError(DynamoError):

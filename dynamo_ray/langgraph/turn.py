@@ -1,7 +1,7 @@
-"""`saver.turn`: a lease on a LangGraph thread, which lets only the holder's graph runs write.
+"""`saver.turn`: a lock that gives one caller exclusive write access to a LangGraph thread.
 
-The lease shows that the holder is alive. Safety comes from a fencing token in the thread's head
-record: the next holder replaces the token, so a paused holder cannot commit, whatever its clock.
+The lock is a lease, so it expires if its holder dies. Each new holder also stores a fencing token
+in the thread, so an earlier holder that was only paused cannot commit, whatever its clock says.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
 
 
 def existing_ray(ray_address: str | None = None) -> str:
-    """Return `ray_address` or else RAY_ADDRESS; "" if unset or "local" (start a new Ray)."""
+    """Return the Ray address to join (default: $RAY_ADDRESS), or "" to start a new Ray cluster."""
     wanted = (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
     return "" if wanted == LOCAL_ADDRESS else wanted
 

@@ -89,7 +89,7 @@ class StateLoader:
         return replayed
 
     def load_columns(self, partition: int, columns: Columns) -> bool:
-        """Load a partition's snapshot records in bulk, or else load nothing and return False."""
+        """Try to bulk-load a partition from a snapshot. False means that nothing was loaded."""
         if None in columns.states or any(columns.hints):
             return False
         states = new_map()
@@ -119,9 +119,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Report the remaining overwritten states from the log scan to `on_replaced`.
+        """Finish `scan_covered`: pass the last overwritten key states to `on_replaced`.
 
-        The node needs them to recognise retried puts. Call once, after `scan_covered` and replay.
+        The node needs them to recognise retried puts. Call this once, after replaying the log.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -167,7 +167,7 @@ class Connection(LendableConnection):
         return refusal
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return (last call id, remote clock in ms), which the C fast path needs for new requests.
+        """Check that the C fast path may send requests. Return (last call id, remote time in ms).
 
         Returns None if the connection is closed, or has too many pending calls or unsent bytes.
         """
@@ -178,7 +178,7 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id, remote clock in ms), which are needed to send a request directly.
+        """Check that a request can be sent at once. Return (last call id, remote time in ms).
 
         Returns None if the connection is closed, or if the request would have to be queued.
         """

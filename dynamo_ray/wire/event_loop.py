@@ -126,9 +126,9 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Wait for I/O while the hook `on_wait` lends the loop's sockets to application threads.
+        """Wait for I/O, and let application threads use the event loop's sockets in the meantime.
 
-        Returns the timeout for the next poll: 0 after waiting, or `timeout` if nothing was lent.
+        Returns the next poll's timeout: 0 after waiting, or `timeout` if `on_wait` lent no socket.
         """
         try:
             take_back = on_wait()

@@ -23,7 +23,7 @@ with dynamo_ray.connect("real", **eval(sys.argv[2])) as client:
 
 
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
-def test_client_by_name_does_not_connect_to_ray(
+def test_client_that_finds_its_cluster_by_name_does_not_stay_attached_to_ray(
     cluster: dynamo_ray.Cluster, tmp_path: Path, options: dict[str, str]
 ) -> None:
     """A client does not stay attached, since Ray kills drivers a minute after losing its head."""

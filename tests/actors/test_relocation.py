@@ -123,7 +123,7 @@ def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
     assert NODE > COORDINATOR
 
 
-def test_relocation_does_nothing_while_the_data_directory_of_the_cluster_is_unknown(
+def test_actors_of_a_lost_machine_are_not_moved_if_no_member_reports_the_data_directory(
     fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place, _ = fake.survey("carts")

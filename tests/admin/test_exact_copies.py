@@ -107,7 +107,7 @@ def test_scan_misses_no_linearizable_key_while_partitions_move(
 
 
 @pytest.mark.extended
-def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) -> None:
+def test_linearizable_keys_are_restored_into_a_cluster_of_another_size(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
@@ -184,7 +184,7 @@ def test_backup_without_a_majority_works_only_if_it_skips_linearizable_keys(tmp_
     run(scenario())
 
 
-def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> None:
+def test_backup_needs_no_majority_if_there_are_no_linearizable_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = Settings(partitions=4, w=3)
         async with Loopback(tmp_path / "a", nodes=3, settings=settings) as cluster:
@@ -199,7 +199,9 @@ def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> 
 
 
 @pytest.mark.extended
-def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Path) -> None:
+def test_backup_after_losing_two_of_three_disks_lists_partitions_with_lost_paxos_state(
+    tmp_path: Path,
+) -> None:
     """Losing two of three disks does not prevent a backup of a cluster without exact keys."""
 
     async def scenario() -> None:
@@ -222,7 +224,7 @@ def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Pat
     run(scenario())
 
 
-def test_damaged_exact_backup_file_is_named_by_verify(tmp_path: Path) -> None:
+def test_verify_names_a_damaged_backup_file_of_linearizable_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             where = await back_up(cluster, await filled(cluster), tmp_path / "backups")
@@ -239,7 +241,9 @@ def test_damaged_exact_backup_file_is_named_by_verify(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> None:
+def test_backup_has_no_extra_files_or_manifest_fields_if_there_are_no_linearizable_keys(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
@@ -253,7 +257,7 @@ def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> 
     run(scenario())
 
 
-def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) -> None:
+def test_backup_with_linearizable_keys_is_readable_by_earlier_releases(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
@@ -328,7 +332,7 @@ def test_node_that_lost_its_paxos_state_is_reported_as_not_voting(tmp_path: Path
     run(scenario())
 
 
-def test_listing_linearizable_keys_is_refused_if_the_ownership_epoch_differs(
+def test_node_refuses_to_list_linearizable_keys_for_a_caller_with_a_different_ring(
     tmp_path: Path,
 ) -> None:
     async def scenario() -> None:

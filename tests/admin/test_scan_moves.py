@@ -202,7 +202,7 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
     run(scenario())
 
 
-def test_replacement_node_is_read_once_it_has_copied_all_data(
+def test_scan_reads_from_a_replacement_node_once_that_node_has_copied_all_data(
     tmp_path: Path,
 ) -> None:
 

@@ -17,7 +17,9 @@ needs_fast_path = pytest.mark.skipif(module() is None, reason="the fast path is 
 
 
 @pytest.mark.parametrize("kind", storage.KINDS)
-def test_generated_directory_has_all_keys_in_expected_files(tmp_path: Path, kind: str) -> None:
+def test_benchmark_data_directory_has_all_keys_in_its_snapshot_or_log_as_requested(
+    tmp_path: Path, kind: str
+) -> None:
     storage._fill_kind(tmp_path, 500, storage.KINDS[kind])
     store = storage.opened(tmp_path)
     found = store.recover()
@@ -47,7 +49,7 @@ def test_memory_overhead_per_key_is_below_target(
 
 
 @needs_fast_path
-def test_exact_key_takes_at_most_250_bytes_after_puts_and_after_a_recovery(
+def test_linearizable_key_uses_at_most_250_bytes_of_memory_when_written_or_recovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(ENVIRONMENT, "1")

@@ -141,7 +141,7 @@ def test_update_does_not_miss_a_lock_release_that_happens_just_before_it_starts_
     run_scenario(scenario)
 
 
-def test_begin_update_and_write_back_accept_a_timeout_in_seconds(tmp_path: Path) -> None:
+def test_read_and_write_steps_of_an_update_each_accept_a_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()

@@ -67,7 +67,9 @@ def test_combining_edits_is_equivalent_to_applying_them_in_order(before, edits):
 
 @pytest.mark.extended
 @given(st.lists(st.builds(Change, EDITS, st.integers(0, 1)), max_size=12), st.randoms())
-def test_batches_finishing_in_any_order_act_like_the_changes_in_arrival_order(changes, rng):
+def test_batched_set_changes_match_sequential_execution_whichever_batch_finishes_first(
+    changes, rng
+):
     schedule, running, held, in_order = Schedule(max_bytes=3), [], set(), set()
 
     def finish_one():

@@ -83,7 +83,7 @@ def test_deltas_that_remove_and_refill_a_field_merge_correctly_in_any_order(monk
     assert shown_after(changes, monkeypatch) == {"b": {"B2"}, "c": {"C"}}
 
 
-def test_deltas_that_replace_a_set_in_a_field_merge_correctly_in_any_order(monkeypatch):
+def test_overwriting_and_editing_a_set_nested_in_a_dict_converges_in_any_merge_order(monkeypatch):
     """The same reports, for a field that is assigned, emptied and added to."""
 
     def changes(shared):

@@ -185,7 +185,7 @@ async def expiries_s(client, key):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_twenty_clients_changing_a_set_renew_its_ttl_with_few_compactions(
+async def test_set_ttl_is_renewed_with_few_compactions_when_twenty_clients_change_the_set(
     cluster, client, monkeypatch
 ):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
@@ -269,7 +269,7 @@ async def test_set_add_keeps_its_full_ttl_despite_a_concurrent_compaction_with_a
 
 
 @on_cluster()
-async def test_change_whose_ttl_renewal_fails_has_an_unknown_outcome(cluster, client):
+async def test_set_add_reports_an_unknown_outcome_if_renewing_the_ttl_times_out(cluster, client):
     items = client.shared_set("set", ttl_s=8)
     await items.add(LARGE)
     await client.put("set", compaction_notice(Kind.SET), CONCURRENT, ttl_s=8)
@@ -388,7 +388,9 @@ class ClockInThePast:
 
 
 @on_cluster()
-async def test_timeout_while_reserving_entry_ids_is_reported_as_not_applied(cluster, client):
+async def test_set_add_that_times_out_before_the_item_is_sent_is_reported_as_not_applied(
+    cluster, client
+):
     cluster.hang("n1")
     cluster.hang("n2")
     with pytest.raises(OperationTimeoutError, match="nothing was changed") as caught:

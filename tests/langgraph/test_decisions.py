@@ -103,7 +103,7 @@ def test_duplicate_task_write_is_ignored_but_a_later_error_replaces_the_earlier_
         ([], False),
     ],
 )
-def test_answer_to_an_interrupt_stays_usable_until_a_task_interrupts_again_or_fails(
+def test_stored_resume_value_stays_valid_until_a_graph_task_interrupts_again_or_fails(
     others, is_open
 ):
     answer = write("__resume__", 2, NULL_TASK)
@@ -162,7 +162,7 @@ def test_garbage_collection_spares_what_is_referenced_or_about_to_be_committed()
     assert garbage.unreferenced_keys(spared + doomed, head, entries, KEYS) == doomed
 
 
-def test_large_value_is_garbage_only_if_its_run_ended_without_committing_it():
+def test_uncommitted_large_values_are_garbage_collected_only_after_their_graph_run_ends():
     head = EMPTY._replace(epoch=5, writer="me", value_count=2, has_large_values=True)
     head = acquired(head, "next")
     listed = [piece(4, 9), piece(5, 1), piece(5, 2), piece(5, 3), piece(6, 0), piece(7, 0)]

@@ -336,7 +336,7 @@ def test_stable_cluster_has_no_events() -> None:
         ([], 1.0, 0.0),
     ],
 )
-def test_remaining_time_is_given_only_if_it_can_be_estimated(
+def test_progress_estimate_omits_the_time_left_if_the_samples_cannot_predict_it(
     numbers: list[float | None], share: float, left_s: float | None
 ) -> None:
     pace = estimate_of([*map(float, range(len(numbers)))], numbers)
@@ -456,7 +456,7 @@ def test_maintenance_requests_are_excluded_from_request_rate() -> None:
 # ---- page data
 
 
-def test_page_data_is_json_and_later_updates_are_incremental() -> None:
+def test_dashboard_gets_the_full_history_as_json_once_and_then_only_new_samples() -> None:
     history = watched(*[UP] * 50)
     first = json.loads(json.dumps(summary_json(history)))
     assert first["owners"] == [[0, 1, 2]] * 8 and first["nodes"] == ["n1", "n2", "n3"]

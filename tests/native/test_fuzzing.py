@@ -164,7 +164,7 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
     asyncio.run(scenario())
 
 
-def test_coordinator_survives_damaged_exact_writes_and_replies(clock: Clock) -> None:  # noqa: F811
+def test_coordinator_survives_damaged_linearizable_writes_and_replies(clock: Clock) -> None:  # noqa: F811
     async def scenario() -> None:
         rng, taken, cluster = random.Random(6), Counter(), cluster_of(clock)
         fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)

@@ -88,7 +88,9 @@ def test_lua_value_that_cannot_be_converted_gives_an_error(evaluate, source):
     assert evaluate("return 1") == 1
 
 
-def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
+def test_endless_script_uses_up_a_shared_execution_budget_so_the_next_script_is_stopped_too(
+    evaluate,
+):
     budget = new_budget()
     assert evaluate("return 1", budget=budget) == 1
     for source in ("while true do end", "return 1"):

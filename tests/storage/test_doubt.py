@@ -101,7 +101,7 @@ def test_log_counts_as_complete_only_after_a_clean_stop_in_memory_durability_mod
         assert not looked_at(disk.killed(), **memory).complete
 
 
-def test_new_incarnation_fails_on_a_full_disk_and_succeeds_later() -> None:
+def test_saving_a_new_node_incarnation_fails_on_a_full_disk_and_works_once_space_is_freed() -> None:
     disk = MemoryDisk()
     store, _ = recovered(disk, durability="memory")
     disk.room = 0

@@ -60,7 +60,7 @@ def test_log_is_not_marked_as_fsynced_if_the_fsync_fails() -> None:
     assert not disk.exists(ENDED)
 
 
-def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> None:
+def test_log_counts_as_incomplete_after_a_failed_fsync_even_without_a_reboot() -> None:
     """The kernel reports a failed fsync only once, so the fsync at the next start would succeed."""
     for durability in ("written", "synced"):
         disk = killed(durability=durability)
@@ -70,7 +70,7 @@ def test_log_counts_as_incomplete_on_the_same_machine_if_its_fsync_failed() -> N
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_record_that_the_log_was_fsynced_is_invalid_once_the_node_restarts_and_writes() -> None:
+def test_earlier_fsync_does_not_prove_the_log_complete_after_the_node_restarts_and_writes() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")

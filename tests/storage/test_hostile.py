@@ -249,7 +249,7 @@ def test_symlink_in_place_of_the_identity_or_lock_file_is_refused(
         {"durability": "some"},
     ],
 )
-def test_identity_with_a_value_out_of_range_is_refused(
+def test_node_identity_file_with_an_out_of_range_field_is_refused_as_damaged(
     memory: MemoryDisk, changes: dict[str, Any]
 ) -> None:
     disk = memory.killed()

@@ -10,7 +10,7 @@ from tests.support.loopback import Loopback, run
 FIXTURES = Path(__file__).parent / "no_exact"
 
 
-def test_backup_without_exact_keys_is_restored_with_a_warning(tmp_path: Path) -> None:
+def test_restore_warns_if_the_backup_skipped_linearizable_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             done = await restored(cluster, next(FIXTURES.iterdir()))

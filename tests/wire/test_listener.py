@@ -81,7 +81,7 @@ def test_secrets_rotate_while_listening(on_net: Any, secret: bytes) -> None:
         assert (await old.request(ECHO, [1], 8.0))[1] == [1], "existing connections must stay open"
 
 
-def test_new_identity_is_sent_to_later_connections(on_net: Any) -> None:
+def test_handshake_reports_the_new_incarnation_after_the_listener_changes_it(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()

@@ -57,10 +57,10 @@ OpenChannel = Callable[[MemberRecord], Channel]
 
 
 class Channels:
-    """The open channels to coordinators, and the order in which requests try them.
+    """A client's connections (channels) to coordinators, and the order in which to try them.
 
-    Normally every coordinator has a channel (a connection). If the cluster spans machines and
-    `ring`, a getter of the current hash ring, is given, core/client/locality.py chooses a subset.
+    The client connects to all coordinators, unless the cluster spans machines and `ring` is given
+    (a function that returns the hash ring). Then core/client/locality.py chooses a subset.
     """
 
     def __init__(
@@ -195,9 +195,9 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the slowest recent ping to this coordinator's zone, to set the failover delay.
+        """Return the longest recent ping time to a coordinator's zone, for the failover timeout.
 
-        Returns infinity, which rules out fast failover, if unknown or if others are unhealthy too.
+        Returns infinity (no fast failover) if that is unknown or another coordinator is unhealthy.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}

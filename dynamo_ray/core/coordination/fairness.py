@@ -75,7 +75,7 @@ class FairQueue:
         return (count + 1) * clients <= limit
 
     def is_light(self, request: QueuedRequest) -> bool:
-        """True if a request may skip the queue, as it and its client's other work are small."""
+        """True if a request may skip the queue, because its client asks for very little in all."""
         message = request.message
         if request.client in self._queues:
             return False
@@ -135,7 +135,7 @@ class FairQueue:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
+        """Estimate a request's cost in bytes: its size (`weight`) plus that of `reads` values."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:

@@ -142,9 +142,10 @@ class Probes:
         self._reads: dict[str, list[tuple[float, bool]]] = {}
 
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
-        """Record one staleness measurement: a write to each owner, and a read from each owner.
+        """Record the timings of one test write and one test read, to estimate staleness.
 
-        `copies` holds the timings of the writes, starting with the first owner's.
+        Both lists have an item per replica. `copies` starts with the replica that was written
+        first.
         """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}

@@ -122,7 +122,7 @@ class Acceptor:
         return [self.registers.put(kept)] if kept else []
 
     def drop_spare(self, partition: int) -> list[Row]:
-        """Delete a non-owner's backup of a partition's Paxos state. Return the rows to log."""
+        """Delete the Paxos state kept for a partition no longer owned. Return changes to log."""
         return self._drop(partition) if partition in self.spare else []
 
     def _drop(self, partition: int) -> list[Row]:
@@ -136,7 +136,7 @@ class Acceptor:
         return [(partition, key, None) for key in stored if key != META_KEY and key not in keep]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (replica number, ownership counter)) for this node's replicas."""
+        """Yield (partition, (replica's index in the ring, ownership version)) per local replica."""
         for slot in placement.ring.slots_of(self._me):
             published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
@@ -149,7 +149,7 @@ class Acceptor:
         self.founding = dict(self._slots)
 
     def record_founding(self) -> list[PersistVotes]:
-        """Start voting in a new node's initial partitions. Return the metadata changes to log."""
+        """Make a new node a Paxos acceptor for its initial partitions. Return records to log."""
         rows = [
             self.store(partition, self.effective_meta(partition))
             for partition, owned in self.founding.items()
@@ -158,9 +158,9 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def effective_meta(self, partition: int) -> PartitionMeta:
-        """Return the partition's Paxos metadata, including a right to vote that is not yet logged.
+        """Return a partition's Paxos metadata, updated to say whether this node may vote now.
 
-        A new node or a transfer's target gains that right by having the replica's full Paxos state.
+        This can be ahead of the log if the node is new, or has just received the replica's state.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -186,10 +186,9 @@ class Acceptor:
         return meta
 
     def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
-        """Make the acceptor refuse ballots below `meta.reserved` for the partition's exact keys.
+        """Restore a partition's Paxos promises, which are lost in a restart or a transfer.
 
-        Promises are not logged one by one, so they are lost in a restart or a transfer.
-        `meta.reserved` is a logged ballot that is at least as high as all of them.
+        Only their upper bound, `meta.reserved`, is logged, so that ballot is promised for all keys.
         """
         self.least_promised[partition] = max(
             meta.reserved, self.least_promised.get(partition, NO_BALLOT)
@@ -328,7 +327,7 @@ class Acceptor:
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """Return whether the TTL's start is only an estimate, which cannot justify expiry alone."""
+        """True if a key's TTL start time is a guess, so other replicas must confirm its expiry."""
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:

@@ -1,11 +1,11 @@
-"""The proposer's and acceptor's rules for batched Paxos writes that skip the prepare (bulk.py).
+"""Proposer and acceptor rules for batched Paxos writes that skip the prepare phase (bulk.py).
 
 Skipping is safe with two kinds of ballot:
 
 - *Prepared*: a majority promised the ballot along with the key's previous write.
-- *Conditional* (only if N <= 3): the proposer promises the ballot itself, and computes the new
-  content from its own register, whose accepted ballot is the *base*. Another replica promises and
-  accepts in one step, if a prepare at both replicas would have found that base.
+- *Conditional* (only if N <= 3, where two replicas are a majority): the proposer prepares only at
+  its own replica, and sends the ballot last accepted there (the *base*) with the new value. Another
+  replica promises and accepts in one step, unless it has accepted a ballot later than the base.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -73,10 +73,10 @@ class BulkRules:
     def propose(
         self, acceptor: Acceptor, message: Operate, rows: Sequence[int], state: ProposerState
     ) -> list[Proposal]:
-        """Build Paxos proposals for the writes at the indexes `rows` that can skip the prepare.
+        """Build Paxos proposals for those writes of a batch that can skip the prepare phase.
 
-        Each uses up a ballot promised in advance, or has the local `acceptor` promise a new one.
-        The writes must have distinct keys.
+        `rows` are the indexes of the candidates in `message`, which must have distinct keys. Each
+        proposal uses up a ballot promised in advance, or the local `acceptor` promises a new one.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:
@@ -88,7 +88,7 @@ class BulkRules:
     def vote(
         self, acceptor: Acceptor, message: Accept, now_ms: int
     ) -> tuple[list[Row], Accepted | Refused]:
-        """Vote on a batched Paxos accept. Return (registers to log, reply to send after fsync)."""
+        """Handle a batch of Paxos accepts. Return (changes to log, reply to send after fsync)."""
         if not is_valid_request(message):
             return [], CORRUPT
         rows, refusals = list[Row](), list[tuple[int, bytes, bytes]]()
@@ -120,9 +120,9 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """Return whether a new key's content is safe even if the key was once garbage-collected.
+    """Return whether a new key's `content` cannot conflict with a purged key of the same name.
 
-    Its version must exceed those of collected keys, and it must refuse retries of their writes.
+    Its version number must exceed those of purged keys, and it must refuse retries of their writes.
     """
     new = decode_content(content)
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
@@ -165,7 +165,7 @@ def _propose(
 
 
 def observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: int) -> int | None:
-    """Return the ms since this node saw a value's TTL start, or None if it did not see that."""
+    """Return the elapsed ms of a value's TTL, or None if this node cannot tell when it began."""
     if not held.ttl_ms:
         return 0
     since, seen_ms = acceptor.ttl_started_at.get(place, (b"", 0))

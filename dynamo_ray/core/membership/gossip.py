@@ -1,10 +1,8 @@
-"""Gossip, which spreads changes of the view to all members (Dynamo §4.8.1).
+"""Gossip, which spreads changes of the membership view to all members (Dynamo §4.8.1).
 
-For speed, a member pushes new entries to a few random members, which forward whatever is new to
-them. To make up for lost messages, members also exchange digests of their views periodically.
-
-For that exchange, a view is divided into buckets with one digest each. Member A sends its digests,
-B replies with its entries in the buckets that differ, and A sends back the entries that B lacks.
+For speed, a member pushes new entries to a few random peers, which forward those they did not have.
+To make up for lost messages, members also compare views periodically: A sends one digest per hash
+bucket, B replies with its entries in the buckets that differ, and A sends back those that B lacks.
 """
 
 from __future__ import annotations
@@ -55,10 +53,9 @@ def missing_entries(view: View, other: View) -> View:
 
 
 def unknown_rows(view: View, rows: Iterable[Any]) -> list[Any]:
-    """Filter the serialised view `rows`: drop the owner and transfer entries that `view` has.
+    """Return the gossiped `rows` without the ownership and transfer entries already in `view`.
 
-    Gossip delivers each row several times, and this is cheaper than parsing it again. Raises
-    ValueError or TypeError if `rows` has the wrong shape.
+    This saves parsing duplicates. Raises ValueError or TypeError if `rows` is malformed.
     """
     records, slots, requests, removals = list(rows) or ([], [], [], [])
     slot_of, request_of = view.slots.get, view.transfer_requests.get

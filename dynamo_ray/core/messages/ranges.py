@@ -41,9 +41,10 @@ class Range:
 class Ranged:
     """A node's reply to a prefix listing: a page of sorted keys, with metadata but no values.
 
-    `last` is True if the node has no further matching keys. `doubted` lists the partitions in which
-    the node may have lost data. `cutoffs` holds (partition, Paxos ballot) pairs that stand in for
-    removed tombstones: an unlisted linearizable key counts as deleted at its partition's ballot.
+    - `last`: whether the node has no further matching keys
+    - `doubted`: the partitions in which the node may have lost data
+    - `cutoffs`: (partition, Paxos ballot) pairs. A linearizable key that is not listed counts as
+      deleted at that ballot, because its tombstone may have been garbage-collected.
     """
 
     KIND: ClassVar[int] = 73

@@ -1,16 +1,13 @@
 """Admission control: which writes a node accepts when its log has failed or it is low on space.
 
-Each cell of the table says which writes of that kind are still accepted:
+    writes accepted     the log has failed   memory is at its limit   the disk is low on space
+    client writes       none                 those that add no data   only deletes
+    hinted copies       all                  those that add no data   only deletes
+    other replication   all                  up to 1.25 × the limit   until half the reserve is used
+    Paxos writes        all (separate log)   those that add no data   those that add no data
 
-    kind of write     the log has failed    memory is at its limit   the disk is low on space
-    client writes     none                  those that add no data   only deletes
-    hinted copies     all                   those that add no data   only deletes
-    other copies      all                   up to 1.25 × the limit   until half the reserve is used
-    exact keys        all (separate log)    those that add no data   those that add no data
-
-The *reserve* is the disk space that is kept free for writing snapshots, and the disk is low on
-space when less than that is free. Reads are never refused here. See the rule bounded-resources in
-docs/internals/invariants.md.
+The *reserve* is the disk space needed for snapshots; a disk with less free space counts as low.
+Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ class Contact:
         self.interrupted.update(nodes)
 
     def on_exchanged(self, node: bytes) -> None:
-        """Resume hinted handoff to `node` after gossip with it, unless this node was removed."""
+        """Resume hinted handoff to the peer `node` after gossip, if this node is still a member."""
         if self._is_member:
             self.interrupted.discard(node)
 

@@ -64,10 +64,9 @@ class MintResult(NamedTuple):
 def operation_id(
     put_id: bytes, kind: int, payload: bytes, context: bytes | None, ttl_ms: int
 ) -> bytes:
-    """Return the put id to store in a version: a hash of the client's put id and the operation.
+    """Return the id by which nodes recognise a retried put: a hash of all the arguments.
 
-    Nodes recognise a retry by this id. The hash includes the kind, value, context and TTL, so a
-    different operation with the same `put_id` is not mistaken for a retry.
+    A different operation that reuses the client's `put_id` is thus not mistaken for a retry.
     """
     header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
     return blake2b(header + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()

@@ -27,8 +27,8 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, `first_seen` reports a key that `holder` added as new again, and records `new` instead.
-    The retry thus sees each such key as new exactly once, even if it batches its keys differently.
+    If so, the keys that `holder` added pass to `new`, and `first_seen` reports them as unseen. The
+    retry thus gets each of them exactly once, even if it batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

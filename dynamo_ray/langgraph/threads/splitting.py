@@ -1,11 +1,10 @@
-"""Pure functions that split a long serialized list, so that checkpoints share its unchanged parts.
+"""Splits a long serialized list into chunks, so that checkpoints can share the unchanged ones.
 
-The parts' sizes are the powers of two that add up to the list's size, largest first. So a list has
-a logarithmic number of parts, and as it grows, each byte is stored a logarithmic number of times.
-Parts are compared by their bytes, so no kind of edit is missed. A checkpoint names all its parts
-and uses each in full: it is read without its ancestors, and keeps no removed item in memory.
+Chunk sizes are decreasing powers of two. So a list of n bytes has O(log n) chunks, and as it grows,
+each byte is stored O(log n) times. Chunks are compared as bytes, so no edit is missed. A checkpoint
+lists all its chunks and uses each in full, so it needs no ancestor and keeps no removed item.
 
-Readers only join the parts, so the limits below are not part of the stored format.
+Readers only concatenate the chunks, so the limits below are not part of the stored format.
 """
 
 from __future__ import annotations
@@ -52,7 +51,10 @@ def split_lists(
 
 
 def _split(value: bytes, old: Body, room: int) -> Body:
-    """Split `value` into chunks, reusing those of `old`. Up to `room` final bytes stay inline."""
+    """Split a serialized list into chunks, reusing the chunks of its previous version, `old`.
+
+    Up to `room` appended bytes are stored in the checkpoint itself instead of in a new chunk.
+    """
     header, rest = value[:HEADER_BYTES], memoryview(value)[HEADER_BYTES:]
     parts, digests = _shared_parts(rest, old)
     if not parts and len(value) <= length_of(old):  # replaced rather than extended
@@ -71,7 +73,7 @@ def _split(value: bytes, old: Body, room: int) -> Body:
 
 
 def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
-    """Return the chunks of `old` that form a prefix of the new bytes `rest`, and their digests."""
+    """Return (chunks, digests) for the leading chunks of `old` that are unchanged in `rest`."""
     if not isinstance(old, SplitValue):
         return [], []
     count = 0

@@ -32,7 +32,7 @@ READS, WRITES = False, True
 
 
 class Role(Enum):
-    """The signature of a command's function, and its behaviour in a pipeline and in MULTI."""
+    """A category of Redis commands: how their handlers are called, also in pipelines and MULTI."""
 
     STEP = "`function(cell, words)` runs on one key"
     PLAN = "`function(session, words)` returns the steps on its keys"

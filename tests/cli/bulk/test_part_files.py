@@ -66,7 +66,7 @@ COMPRESSIONS = [
 
 
 @pytest.mark.parametrize(("extension", "compress"), COMPRESSIONS)
-def test_compressed_part_is_read_and_truncated_one_is_refused(
+def test_compressed_csv_in_a_folder_is_loaded_unless_it_is_truncated(
     tmp_path: Path, extension: str, compress: Callable[[bytes], bytes]
 ) -> None:
     rows = {f"k{i}": "x" * (i % 400) for i in range(600)}
@@ -167,7 +167,7 @@ def test_load_of_a_folder_reports_unreadable_files_and_reads_the_others(tmp_path
         ({"_spark_metadata/0": b"v1", "0.csv": b"key\na\n"}, "batches that failed"),
     ],
 )
-def test_load_warns_about_part_files_that_it_may_misinterpret(
+def test_load_warns_if_it_may_misread_a_table_that_is_split_into_several_files(
     tmp_path: Path, files: dict[str, bytes], note: str
 ) -> None:
     assert note in loaded(written(tmp_path, files)).notes

@@ -70,7 +70,7 @@ def test_empty_text_file_is_refused(tmp_path: Path, ending: str, data: bytes) ->
 
 
 @pytest.mark.parametrize("name", ["rows.parquet", "rows.arrow", "rows", "-", "folder"])
-def test_empty_input_is_refused_without_knowing_its_format(
+def test_empty_input_is_reported_as_empty_even_if_its_format_is_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
@@ -486,7 +486,7 @@ def test_space_after_delimiter_is_stripped_only_if_requested_or_to_match_a_colum
         ("key,note\nx ,1 \n", b"x ", b"1 "),
     ],
 )
-def test_trailing_spaces_are_kept_and_cause_a_warning_in_keys(
+def test_trailing_spaces_are_kept_with_a_warning_if_they_are_in_a_key(
     tmp_path: Path, text: str, key: bytes, value: bytes
 ) -> None:
     file = tmp_path / "rows.csv"
@@ -940,7 +940,9 @@ def test_command_suggested_in_an_error_fits_the_encoding_and_compression_of_the_
     assert str(caught.value).endswith(advice)
 
 
-def test_value_enlarged_by_json_escapes_is_accepted(tmp_path: Path) -> None:
+def test_value_at_the_size_limit_is_accepted_even_if_its_escaped_json_is_longer(
+    tmp_path: Path,
+) -> None:
     """The size limit applies to the decoded value, since JSON may use six characters per byte."""
     value = "\x01" * SizeLimits().value_bytes
     file = ndjson(tmp_path, json.dumps({"key": "a", "value": value}))

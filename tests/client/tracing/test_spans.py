@@ -74,7 +74,7 @@ def test_operations_create_spans_under_span_of_caller(
         assert "db.operation.batch.size" not in (one.attributes or {})
 
 
-def test_spans_show_error_type_and_steps_of_replicas(
+def test_trace_has_a_span_for_each_replica_write_and_records_the_type_of_an_error(
     tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
     async def scenario() -> None:

@@ -115,7 +115,7 @@ def test_expired_request_is_refused_when_its_turn_comes() -> None:
     assert not done.message.failures and refused.message.code == Code.EXPIRED
 
 
-def test_timeout_reports_keys_that_were_not_begun_as_overloaded() -> None:
+def test_keys_still_queued_when_a_request_times_out_fail_with_an_overload_error() -> None:
     at = coordinator()
     first, second = ask(at, "long", LONG)
     minted(at, first)

@@ -331,7 +331,7 @@ def only_version(*writers: int) -> bytes:
         ([([1, 2], [])], [3], [], {3}),
     ],
 )
-def test_checker_does_not_count_a_purged_write_as_lost_while_a_newer_version_survives(
+def test_checker_reports_no_loss_of_a_garbage_collected_write_if_a_newer_version_survives(
     collected, destroyed, left, lost
 ) -> None:
     def state(writers):

@@ -183,7 +183,7 @@ def test_writes_proceed_while_all_owners_race_to_remove_the_same_tombstone(seed:
     assert run_seed(seed, world, ()).ok
 
 
-def test_owners_with_skewed_clocks_accept_the_same_operation_ids() -> None:
+def test_linearizable_keys_stay_writable_despite_an_hour_of_clock_skew_between_replicas() -> None:
     """Owners must not judge an operation id's age by their own system clocks.
 
     Otherwise one owner forgets ids up to a time that the next rejects, and the key is unwritable.

@@ -79,7 +79,9 @@ def test_next_settings_change_completes_an_interrupted_one(fake):
 
 
 @pytest.mark.parametrize(("state", "error"), [("down", UnavailableError), ("up", BadRequestError)])
-def test_member_with_unknown_settings_prevents_a_change(fake, state, error):
+def test_settings_change_is_refused_if_the_current_settings_of_a_member_cannot_be_read(
+    fake, state, error
+):
     del fake.configs["n3"]
     fake.found["n3"] = replace(fake.found["n3"], state=state)
     fake.found["n1"] = replace(fake.found["n1"], state="ending")  # restarts without a health check
