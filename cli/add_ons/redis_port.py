@@ -69,7 +69,7 @@ def redis(
 
 
 def set_port(cluster: Cluster, port: int | str, change: Change) -> RedisStatus | None:
-    """Set the Redis port, with confirmation if an open port closes. Return None for --dry-run."""
+    """Set the Redis port, asking the user before closing the old one. Return None for --dry-run."""
     before = cluster.set_redis_port(port, dry_run=True)
     plan = f"set the Redis port of cluster {cluster.name} to {port}"
     if before.port not in (None, port):

@@ -16,7 +16,7 @@ EXAMPLES = 5
 
 
 def own_prefix(key: bytes) -> bytes:
-    """Return the most specific restore prefix that still selects the linearizable key `key`.
+    """Return the narrowest prefix with which to restore the linearizable `key` from a backup.
 
     If `key` names a multi-key object (a LangGraph thread or a `first_seen` deduplication set), a
     slash is appended: the prefix `t1/` selects the thread `t1` but not `t10`.
@@ -30,7 +30,7 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether restoring only `prefix` would omit `key`, the schema of rows it restores."""
+    """Return whether `key` holds a table schema that a restore of `prefix` needs but omits."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)

@@ -199,7 +199,7 @@ class BaseClient:
         return UpdateLock(self._shared.turns, key)
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Await `wait()`. CallerThreadClient overrides this to use the background event loop."""
+        """Await `wait()`. This is a hook for subclasses that must run it on another event loop."""
         return await wait()
 
 

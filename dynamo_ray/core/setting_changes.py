@@ -136,10 +136,10 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
 
 
 def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
-    """Return the settings of each rolling restart that leads from `running` to `wanted`.
+    """Split a change of settings into safe steps, and return the settings for each rolling restart.
 
-    A node waits `max_message_lifetime_s` before it removes a tombstone, so no other member's
-    messages may live longer (rule joint-removal). A large increase therefore takes several steps.
+    Time-outs can rise only gradually: nodes with the old settings keep tombstones for just their
+    own `max_message_lifetime_s`, and no message may outlive those (rule joint-removal).
     """
     found = [_next_step(running, wanted)]
     while found[-1] != wanted:

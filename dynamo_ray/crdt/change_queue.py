@@ -46,7 +46,10 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Fail this change with a time-out, unless its write in flight will enforce that."""
+        """Fail this CRDT update with a time-out error.
+
+        Does nothing if the update was sent in a request that will itself time out soon enough.
+        """
         if self.result.done():
             return
         if self.sent_until is None:
@@ -105,7 +108,7 @@ class ChangeQueue:
                 self._start(key, self._schedules[key].withdraw(change))
 
     def _ends_at(self, change: QueuedChange, since: float) -> float:
-        """Return a queued change's deadline in loop time. Any later reply may extend it."""
+        """Return when a queued CRDT update will time out, unless the cluster makes progress."""
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)

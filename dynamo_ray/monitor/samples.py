@@ -1,9 +1,7 @@
 """Defines a *sample*: the status and metrics of all members of a cluster, from one poll.
 
-Some metrics are reported by the members (core/metrics/families.py), and others are derived from
-their status. Both are stored by member name and then by metric name. Each metric is a list of rows,
-and a row holds the label values followed by the metric's value. Cluster-wide metrics use "" as the
-member name.
+Metrics are reported by the members (core/metrics/families.py) or derived from their status. They
+are stored as {member name, or "" for the cluster: {metric name: rows of (*label values, value)}}.
 """
 
 from __future__ import annotations

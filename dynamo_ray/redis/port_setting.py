@@ -33,7 +33,7 @@ def write(cluster_id: bytes, port: int | None) -> None:
 
 
 def follow(cluster_id: bytes, serve: Callable[[int | None], object]) -> None:
-    """Poll a cluster's Redis port forever, and call `serve` with it whenever it has changed."""
+    """Poll a cluster's Redis port setting forever, and call `serve(port)` after each change."""
     served, is_failing = None, False
     while True:
         try:

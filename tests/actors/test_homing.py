@@ -108,7 +108,7 @@ def test_coordinator_pool_is_resized_to_one_per_node_unless_the_pool_size_is_fix
     assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]
 
 
-def test_coordinator_on_a_machine_without_data_is_moved_only_if_members_are_pinned_to_machines(
+def test_coordinator_leaves_a_machine_without_data_only_in_a_cluster_spread_over_machines(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.on["c3"] = ""

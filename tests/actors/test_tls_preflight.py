@@ -36,7 +36,7 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
     ("encrypt", "host", "words"),
     [("/nowhere", HERE, "cannot be read"), ("", "10.9.8.7", "is not for 10.9.8.7, where")],
 )
-def test_certificate_check_in_new_process_reports_problem(
+def test_preflight_subprocess_reports_an_unusable_tls_configuration(
     folder: Path, encrypt: str, host: str, words: str
 ) -> None:
     result: Any = release_check.tried(None, encrypt or str(folder), host, {})

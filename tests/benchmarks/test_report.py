@@ -59,7 +59,7 @@ class TestFigure:
         rounds = [flat(ms, 10) for ms in (1.0, 9.0, 2.0)]
         assert report.figure(rounds, rounds, "p50_ms") == (2.0, 1.0, False)
 
-    def test_ratios_are_taken_round_by_round(self) -> None:
+    def test_ratio_to_the_baseline_is_the_median_of_the_ratios_of_all_repetitions(self) -> None:
         """The median ratio ignores noise that slows both sides (round 2) or only one (round 3)."""
         baseline = [flat(1.0, 10), flat(4.0, 10), flat(2.0, 10)]
         rounds = [flat(2.0, 10), flat(8.0, 10), flat(10.0, 10)]
@@ -74,7 +74,9 @@ class TestFigure:
         found = report.figure([flat(4.0, 60)] * 2, [flat(2.0, 2000)] * 2, "p999_ms")
         assert found == (None, None, True)
 
-    def test_baseline_with_few_calls_does_not_change_another_stores_percentile(self) -> None:
+    def test_percentile_of_a_benchmarked_store_is_unaffected_by_too_few_baseline_samples(
+        self,
+    ) -> None:
         found = report.figure([flat(4.0, 1000)] * 2, [flat(2.0, 60)] * 2, "p99_ms")
         assert (found.value, found.pooled) == (4.0, False)
         assert found.ratio == pytest.approx(2.0)
@@ -120,7 +122,9 @@ class TestPage:
             {"put", "get"}
         )
 
-    def test_json_holds_every_round(self, tmp_path: Path) -> None:
+    def test_json_report_includes_the_results_of_every_benchmark_repetition(
+        self, tmp_path: Path
+    ) -> None:
         path = tmp_path / "run.json"
         report.save(path, report.summarise(self.results, "floor"), {"cpus": 2})
         found: dict[str, Any] = json.loads(path.read_text())

@@ -141,7 +141,7 @@ def test_refused_start_writes_no_machine_name_to_any_disk(
     assert not hosts.files()
 
 
-def test_start_labels_only_the_disks_it_uses_and_removes_the_labels_on_failure(
+def test_start_writes_machine_names_only_to_disks_it_uses_and_removes_them_on_failure(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -154,7 +154,7 @@ def test_start_labels_only_the_disks_it_uses_and_removes_the_labels_on_failure(
     assert not hosts.files() and not any(hosts.folder.glob("*"))
 
 
-def test_labelling_disks_is_rolled_back_if_another_process_labelled_one_first(
+def test_writing_machine_names_to_disks_is_undone_if_another_process_named_a_disk_first(
     hosts: Hosts,
 ) -> None:
     planned = placement.spread_machines(str(hosts.folder))

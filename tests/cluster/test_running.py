@@ -45,7 +45,9 @@ def closed_address() -> str:
         return f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_sole_running_cluster_is_the_default_despite_a_stale_profile(open_address: str) -> None:
+def test_only_running_cluster_is_the_default_even_if_a_dead_one_is_still_registered(
+    open_address: str,
+) -> None:
     """A stale profile, left by a program that exited without `stop`, is ignored."""
     save_profile(Profile("ended", "", [closed_address()], "drc1.x"))
     save_profile(Profile("carts", "", [closed_address(), open_address], "drc1.x"))
@@ -64,7 +66,9 @@ def test_connect_without_name_lists_several_running_clusters(
     assert only_cluster() == "two"
 
 
-def test_connect_without_running_cluster_names_stopped_one(at_home: Path) -> None:
+def test_connect_error_suggests_starting_a_stopped_cluster_if_none_is_running(
+    at_home: Path,
+) -> None:
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no cluster is known here"):
         dynamo_ray.connect()
     create_or_read(at_home / "data" / "carts", "carts", SAID)
@@ -93,7 +97,7 @@ def test_remote_cluster_is_never_assumed_to_have_exited() -> None:
     )
 
 
-def test_cluster_of_connected_ray_is_default(
+def test_default_cluster_is_the_one_in_the_ray_instance_that_the_process_is_connected_to(
     monkeypatch: pytest.MonkeyPatch, open_address: str
 ) -> None:
     from dynamo_ray.actors import fleet

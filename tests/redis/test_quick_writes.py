@@ -98,7 +98,9 @@ def test_input_that_arrives_during_a_write_runs_after_it(tmp_path):
     run(scenario())
 
 
-def test_unexpected_exception_has_no_effect_and_does_not_block_the_key(tmp_path, monkeypatch):
+def test_write_that_hits_an_internal_error_leaves_its_key_unchanged_and_usable(
+    tmp_path, monkeypatch
+):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, put = await cluster.redis(), Cell.put

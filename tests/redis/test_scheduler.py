@@ -100,7 +100,7 @@ def test_write_conflict_reruns_the_commands_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
-def test_batched_commands_are_resent_as_atomic_operations_if_their_compare_and_set_fails():
+def test_increments_merged_into_one_compare_and_set_are_resent_unmerged_on_a_conflict():
     driver = Driver()
     for line in ["INCR a"] * 10 + ["EXPIRE a 5"]:
         driver.add(line)
@@ -120,7 +120,7 @@ def test_queued_overwrites_of_a_key_are_one_write_of_the_last_value():
     assert [driver.replies(job) for job in jobs] == [[b"OK", b"1"], [b"OK"]]
 
 
-def test_queued_additions_to_a_key_are_one_addition_and_each_gets_its_own_total():
+def test_queued_increments_of_a_key_are_sent_as_one_but_each_returns_its_own_running_total():
     driver = Driver()
     jobs = [driver.add(line) for line in ("INCR a", "DECRBY a 5", "INCRBY a 20", "INCR a")]
     (write,) = driver.asks()

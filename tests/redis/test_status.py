@@ -67,7 +67,7 @@ def screen_of(history: History) -> list[str]:
     return [" ".join(line.plain.split()) for line in lines]
 
 
-def test_summary_and_top_show_urls_connections_and_rate() -> None:
+def test_monitoring_shows_the_redis_urls_connection_count_and_command_rate() -> None:
     history = history_of(with_redis(connections=3), STANDBY)
     assert summary_of(history).redis == RedisLoad(6379, ["redis://10.0.0.1:6379"], 3, 40.0)
     assert summary_json(history)["redis"]["rate"] == 40.0
@@ -84,7 +84,7 @@ def test_closed_port_is_a_warning_and_a_metric() -> None:
     assert 'dynamo_redis_problems{cluster="shop"} 1\n' in render_metrics(history.now)
 
 
-def test_port_that_is_off_is_not_shown() -> None:
+def test_monitoring_does_not_mention_redis_if_the_redis_port_is_disabled() -> None:
     history = History()
     history.add(sample(1))
     assert summary_json(history)["redis"] is None

@@ -44,7 +44,9 @@ def results(monkeypatch):
 @pytest.mark.parametrize(
     "kind, expected", [("power", SYNCED), ("full", NOT_WRITTEN), ("fsync", NOT_SYNCED)]
 )
-def test_disk_faults_reach_the_c_code_that_logs_votes(results, kind, expected):
+def test_simulated_disk_faults_also_exercise_the_c_code_that_logs_paxos_state(
+    results, kind, expected
+):
     for seed in range(10):
         result = run_seed(seed, PLAN, [Fault(kind, "n1", after=("n1", "Accept", 5))])
         assert result.ok, result.report()

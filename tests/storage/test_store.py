@@ -154,7 +154,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_calls_the_overwrite_callback_even_for_records_older_than_the_snapshot() -> None:
+def test_recovery_reports_old_and_new_values_even_for_writes_logged_before_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -178,7 +178,7 @@ def test_recovery_calls_the_overwrite_callback_even_for_records_older_than_the_s
     assert reported == [(b"k", b"three", b"four")]
 
 
-def test_recovery_reports_each_overwrite_once_even_if_the_snapshot_has_later_writes() -> None:
+def test_recovery_reports_each_value_change_once_even_for_writes_made_during_a_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -194,7 +194,7 @@ def test_recovery_reports_each_overwrite_once_even_if_the_snapshot_has_later_wri
     assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
-def test_recovery_reports_an_overwrite_that_reached_the_snapshot_but_not_the_log() -> None:
+def test_recovery_reports_old_and_new_value_of_a_write_that_survived_only_in_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
@@ -301,7 +301,7 @@ def test_clean_stop_removes_a_snapshot_that_is_not_finished(disk: Disk) -> None:
     assert found.complete and found.notes == [] and held(found) == replayed([record(0)])
 
 
-def test_log_counts_as_complete_if_power_is_lost_after_a_clean_shutdown() -> None:
+def test_recovery_suspects_no_data_loss_if_power_is_lost_after_a_clean_shutdown() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])

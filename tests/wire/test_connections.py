@@ -145,7 +145,9 @@ def test_calls_time_out_each_at_its_own_time(on_one_loop: Any, new_pair: Any) ->
         pair.near.abort()
 
 
-def test_calls_of_a_closed_connection_end_once_as_lost(on_one_loop: Any, new_pair: Any) -> None:
+def test_closing_a_connection_fails_each_pending_call_exactly_once(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair()
@@ -486,7 +488,7 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         assert pair.far.remote_ms == 1_001_500, "a ping carries the sender's time"
 
 
-def test_late_pong_never_extends_a_deadline_converted_to_the_remote_clock(
+def test_delayed_ping_reply_does_not_lengthen_the_deadlines_sent_to_the_peer(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     """A pong that arrives a minute late makes the estimate of the remote time too low."""
@@ -587,7 +589,9 @@ def test_server_buffers_little_for_a_client_that_does_not_read(on_net: Any) -> N
         await net.until(lambda: blocked.in_flight == 0)
 
 
-def test_calls_end_once_as_lost_when_the_other_side_aborts(on_net: Any) -> None:
+def test_each_pending_call_fails_exactly_once_when_the_peer_aborts_the_connection(
+    on_net: Any,
+) -> None:
     @on_net
     async def _(net: Any) -> None:
         closed: list[Any] = []

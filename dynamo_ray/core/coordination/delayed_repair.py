@@ -1,9 +1,8 @@
 """Delays the read repair of versions that are only milliseconds old.
 
-A get of a busy key often overtakes a put whose copies are still in flight. Repairing those owners
-would only send them what they are about to receive. So the coordinator notes the key, reads it
-again one or two ticks later, and repairs whatever differs then. A busy key thus costs at most one
-more read per tick.
+A get of a busy key often overtakes a put whose copies are still in flight, so a repair would be
+redundant. The coordinator instead reads the key again one or two ticks later, and repairs whatever
+differs then. A busy key thus costs at most one more read per tick.
 
 The age comes from system clocks, which may be wrong. That changes only when a repair is made.
 """

@@ -95,7 +95,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         return 0 if is_full else self._limit.light_room
 
     def can_replay(self, routed_by: RoutingContext) -> bool:
-        """Return whether the ring and the suspected nodes are still the same as in `routed_by`."""
+        """Return whether a past routing is still valid: ring and suspected nodes are unchanged."""
         return routed_by.ring is self.routing.ring and routed_by.suspected == self.routing.suspected
 
     def wakes_at(self) -> float | None:

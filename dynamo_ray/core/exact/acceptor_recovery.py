@@ -4,14 +4,13 @@ The recovering acceptor takes a new acceptor id, and copies each key's Paxos sta
 owners to overlap with every majority. Those owners first store the new id, so that delayed votes of
 the lost node no longer count. The acceptor then logs the state and starts to vote.
 
-A node that has lost its membership view may try to recover a replica that it no longer owns, and
-its new id would stop the real owner from voting. So a voting owner with the same version of the
-owner list must store the id first, unless N = 1 or an operator has accepted data loss.
+A node with an outdated ring could try to recover a replica that it no longer owns, and its new id
+would lock out the real owner. So a healthy acceptor that agrees on the partition's owners must
+store the id first, unless N = 1 or an operator has accepted data loss.
 
-If too many other owners have lost their votes too, the recovering acceptor waits until an operator
-accepts the data loss, and then merges what remains. With N = 1 there is no other owner, so it asks
-all nodes what they have kept from a transfer (spare_votes.py), and needs no operator. See the rule
-one-vote-history in docs/internals/invariants.md.
+If too many other owners have lost their state too, recovery waits until an operator accepts the
+data loss, and then merges what remains. With N = 1 it needs no operator, and uses copies left over
+from transfers (spare_votes.py). See the rule one-vote-history in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -74,9 +73,10 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Merge the Paxos state left over from transfers, unless it could revive deleted keys.
+        """Recover Paxos state from the copies that other nodes kept after transfers (N = 1).
 
-        A copy is skipped if its GC watermark is behind another copy's, or this node's (`own`).
+        A copy could revive deleted keys, and is skipped, if it has seen less garbage collection
+        than another copy or than this node, whose progress is `own`.
         """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):
@@ -102,7 +102,7 @@ class Recovery:
         self.meta = meta._replace(watermark=watermark, cutoff=cutoff)
 
     def drop_removed(self) -> None:
-        """Discard collected keys that another owner has since deleted and garbage-collected."""
+        """Drop the recovered keys that another owner has deleted, so that they are not revived."""
         keys = sorted(self.registers) if self._with_cutoff else []
         while self._with_cutoff:
             after, page, cutoff = self._with_cutoff.pop()
@@ -140,9 +140,9 @@ class VoteRecovery:
                 del self._recoveries[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Allow this node to recover its lost votes in `partitions` even if writes are lost.
+        """Accept data loss in `partitions`: recover lost Paxos state from whatever copies remain.
 
-        Returns those of `partitions` in which the node has lost votes.
+        Returns those of `partitions` whose Paxos state this node has lost.
         """
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost
@@ -211,7 +211,7 @@ class VoteRecovery:
         return self._may_lose(partition) and recovery.copied.issuperset(self._sources(partition))
 
     def on_recover_registers(self, to: ReplyTo, message: RecoverRegisters) -> list[Effect]:
-        """Answer a recovering acceptor's request for a page of this node's registers."""
+        """Send the next batch of this node's Paxos state to an acceptor that has lost its own."""
         # The reply waits until the sender's new id is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
         if not acceptor.votes_for(partition) and not message.accepts_loss:

@@ -1,8 +1,8 @@
-"""Runs a node's part in compactions, which remove tombstones while an owner is down.
+"""Runs compactions on a node: removes tombstones of linearizable keys while a replica is down.
 
-A compaction (compaction.py) replaces the tombstones with one ballot, the *cutoff*. Earlier releases
-ignore a stored cutoff, so deleted values could return. A node therefore takes part only once all
-nodes support cutoffs, and its data directory is marked with that feature level.
+A compaction (compaction.py) replaces a partition's tombstones with one Paxos ballot, the *cutoff*,
+at which all absent keys count as deleted. Earlier releases ignore it and could revive those keys.
+So a node compacts only once all nodes support cutoffs, and its data directory requires them.
 """
 
 from __future__ import annotations

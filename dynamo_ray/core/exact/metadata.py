@@ -1,10 +1,12 @@
 """The Paxos metadata that a node stores for each of its partitions of linearizable keys.
 
     acceptor_ids  the ids of the partition's acceptors, as far as this node knows them
-    voting_as     the replica, ownership version and acceptor id whose full state it has, or b""
-    watermark     the greatest promised ballot, operation id and version of all removed keys
+    voting_as     the acceptor whose complete state this node has, or b"" if none; identified by
+                  its replica, the version of that replica's ownership, and its acceptor id
+    watermark     the greatest promised ballot, operation id and version of garbage-collected keys
     reserved      an upper limit for the ballots that the node promised without logging them
-    cutoff        the ballot at which all keys not stored here count as deleted (compaction.py)
+    cutoff        a ballot that replaces tombstones: a key missing from this node is treated as
+                  if it had been deleted with this ballot (compaction.py)
 
 The node may vote in Paxos only while `voting_as` matches the replica that the ring assigns to it.
 """
@@ -77,10 +79,10 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return metadata that lets this node vote in Paxos after it keeps or receives a replica.
+        """Return metadata that makes this node the Paxos voter for a replica that it now owns.
 
-        `slot` is the replica's id, `generation` its new ownership version, and `index` its position
-        in the partition. Nothing changes if the node lacks the replica's Paxos state.
+        `slot` is the replica's id, `generation` the new version of its ownership record, and
+        `index` its place in the owner list. Nothing changes if the node lacks its Paxos state.
         """
         # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)

@@ -84,7 +84,7 @@ class Registers:
         return PersistVotes(self._position, partitions, keys, states)
 
     def promise(self, ref: KeyRef, register: bytes) -> bool:
-        """Store a register whose only change is a higher Paxos promise, without logging it.
+        """Store a key's new Paxos promise in memory only, to avoid a write to the log.
 
         `ref` is (partition, key). Returns False, and stores nothing, if skipping the log is unsafe.
         """

@@ -1,7 +1,6 @@
-"""An assignment of slots (replicas of partitions) to nodes, indexed for rebalance.py.
+"""The assignment of partition replicas to nodes, as a data structure for planning a rebalance.
 
-Nodes are numbers, and a set of nodes is an integer with one bit for each. The *partners* in a slot
-are the partition's other owners.
+Nodes are numbered, and node sets are bitmasks. `partners` always means a partition's other owners.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-On several machines, each node has a coordinator beside it by default. A pool with a fixed size of k
-uses the names c1 to ck. A coordinator leaves by publishing a membership record with an empty host,
-which tells clients to stop using it. A later coordinator with the same name overrides that record
-by publishing a newer one.
+On several machines, each node has a coordinator beside it by default. A pool of fixed size k uses
+the names c1 to ck. A coordinator leaves by publishing a membership record with an empty host, so
+that clients stop using it. A later coordinator with the same name publishes a newer record.
 """
 
 # A command may also publish such a record for an unresponsive coordinator, which stops serving when

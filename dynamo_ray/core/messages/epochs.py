@@ -1,9 +1,9 @@
 """Checks that a node and the sender of a request agree on the owners of the keys.
 
-If the epoch in a request differs from the node's own, the node refuses the request. Both sides then
-exchange views before a retry. Which epoch a request carries depends on its kind:
+A request carries an *epoch*, which is a version of the ring or of a part of it. A node with another
+epoch refuses the request, and both sides exchange membership views before a retry.
 
-- Most requests carry the epoch of one partition's owners.
+- Most requests carry the epoch of one partition's owner list.
 - Requests that remove tombstones or span all partitions carry the epoch of the whole ring.
 - Hinted handoff uses the wildcard epoch ANY_EPOCH, which any current owner accepts.
 - A node's requests to itself, and requests that do not depend on the owners, carry None.

@@ -141,9 +141,9 @@ class Fetched:
 
 @value
 class Frames:
-    """Replies that the fast path has already encoded for the wire.
+    """A batch of replies that are already serialized and ready to send.
 
-    `calls` holds the requests' ids, so that refusals can be sent instead if the log append fails.
+    `calls` holds the requests' ids, so that errors can be sent instead if logging the writes fails.
     """
 
     frames: bytes

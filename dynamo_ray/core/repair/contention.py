@@ -1,8 +1,7 @@
-"""Computes each sending node's share of the rate limit for partition transfers, without messages.
+"""Divides the rate limit for partition transfers among the sending nodes.
 
-All transfers from or to one machine share the time budget of a single sender. Every sender knows
-the pending transfers from the membership view, and so can compute its own share. Transfers that
-have no machine in common run in parallel at the full rate.
+All transfers from or to one machine share one limit. Senders need not coordinate, because each
+computes its own share from the pending transfers in the membership view.
 """
 
 from __future__ import annotations
@@ -21,10 +20,11 @@ def in_sending_order(slots: Iterable[int]) -> list[int]:
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Return how many sending nodes share the busiest machine used by node `me`'s transfers.
+    """Return among how many senders, at least 1, node `me` must split the transfer rate limit.
 
-    A sender counts as 1 on its own machine. On a receiving machine, it counts as the fraction of
-    its transfers that go there. Transfers with an unreachable end are ignored. The minimum is 1.
+    The limit is per machine, so the busiest machine that `me` sends from or to decides. A sender
+    counts as 1 on its own machine, and elsewhere as the fraction of its transfers that go there.
+    Transfers from or to unreachable nodes are ignored.
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}

@@ -1,17 +1,15 @@
 """Rebuilding of doubted (possibly incomplete) partitions from the other owners' data.
 
 A node may lose acknowledged writes through a power loss, a failed fsync, or a damaged or lost disk.
-Its partitions are then doubted, and do not count towards read quorums. For each of them it fetches
-the other owners' data, merges and fsyncs it, and then stops doubting the partition. It needs the
-data of one of these two groups:
+Its partitions are then doubted: they do not count towards read quorums until the node has fetched,
+merged and fsynced the data of one of these two groups:
 
     - N - W + 1 other owners whose copies are not doubted. Every write that W owners acknowledged
       is on at least one of them.
     - All other owners, even if their copies are doubted. A write that none of them has is lost
       anyway. This lets a cluster recover after all its nodes have lost power.
 
-The node keeps retrying until it has that data. See the rule proven-copies in
-docs/internals/invariants.md.
+The node retries until it has that data. See the rule proven-copies in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

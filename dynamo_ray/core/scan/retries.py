@@ -1,8 +1,7 @@
 """Decides when a client retries a read after nodes refused its epoch (version of the ring).
 
-The client's view may be out of date, so it fetches the view of those nodes and retries at once. If
-they refuse the same epoch again, their own view is out of date. The client then retries at
-intervals until gossip has updated them, and gives up after about five seconds.
+The client fetches those nodes' view and retries at once. If they refuse the same epoch again, their
+own view is outdated, so it keeps retrying for about five seconds while gossip updates them.
 """
 
 from __future__ import annotations

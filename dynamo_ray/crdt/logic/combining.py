@@ -1,4 +1,4 @@
-"""Combines several edits of a shared value into one that has the effect of making them in order."""
+"""Combines a sequence of CRDT updates into a single equivalent update."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The causal history of a put or read: the calls, additions and removals that it includes."""
+    """The CRDT operations that causally precede a put or read, and what they added and removed."""
 
     changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()
@@ -143,7 +143,7 @@ class Model:
         return Events(frozenset({call}), added, self.removed_by(call, put.read))
 
     def removed_by(self, call: SharedCall, read: Read | None) -> frozenset[Addition]:
-        """Return the additions that `call` removes from the siblings returned by the get `read`."""
+        """Return the CRDT additions that `call` removes, out of those that `read` observed."""
         if call.removes is None:
             return frozenset()
         visible = [events for kind, events in self._siblings(read) if kind == Kind.VALUE]

@@ -1,1 +1,1 @@
-"""The logic of `first_seen`: a replicated log of added keys, and a coordinator's index of it."""
+"""The logic of `first_seen` deduplication: a replicated log of seen keys, and an index over it."""

@@ -64,10 +64,10 @@ def repetitions_agree(batches: Sequence[Batch]) -> Iterable[str]:
 def check_first_seen(
     batches: Sequence[Batch], reports: Sequence[str], is_damaged: bool
 ) -> tuple[Verdict, ...]:
-    """Return verdicts on whether each key was new to exactly one call, and retries agreed.
+    """Check that deduplication reported each key as new exactly once, and that retries agreed.
 
-    `reports` describe calls that were wrongly told that their set is corrupt; each is a violation.
-    If the simulator did corrupt the set (`is_damaged`), calls may fail, but not answer wrongly.
+    `reports` lists false alarms about a corrupt set; each is a violation. If the simulator did
+    corrupt the set (`is_damaged`), calls may fail, but not answer wrongly.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

@@ -1,4 +1,4 @@
-"""Lists a thread's pages (batches of older checkpoints) lazily, newest first."""
+"""Lists the stored batches of a LangGraph thread's older checkpoints lazily, newest first."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ FIRST_KEYS, GROWTH = 32, 8
 
 
 class PageListing:
-    """A cursor for listing the keys that store a LangGraph thread's old checkpoints in batches.
+    """A cursor over a LangGraph thread's old checkpoints, which are stored several to a key.
 
     To advance it, list up to `limit` keys that start with `prefix` and sort after `after`, and pass
-    them to `add`. Checkpoints not yet listed have log positions up to `last` and ids up to
-    `highest`. A `namespace` of None selects all checkpoint namespaces.
+    them to `add`. `last` and `highest` are upper bounds for the sequence numbers and the ids of the
+    remaining checkpoints. A `namespace` of None selects all checkpoint namespaces.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -36,7 +36,10 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Advance past the keys `listed`; return the committed checkpoint batches they name."""
+        """Advance the cursor past `listed`, keys that each store a batch of checkpoints.
+
+        Returns the batches that are committed.
+        """
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

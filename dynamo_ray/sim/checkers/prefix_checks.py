@@ -122,9 +122,9 @@ class PageChecker:
                     yield write
 
     def _is_live(self, oracle: KeyOracle, dot: Dot, page: PageRequest, throughout: bool) -> bool:
-        """Return whether the version `dot` was an unexpired value while `page` was being fetched.
+        """Return whether the version `dot` was neither a tombstone nor expired during a query.
 
-        With `throughout`, that must hold for the whole request. Otherwise one moment is enough.
+        With `throughout`, that must hold for the whole request `page`; otherwise for any moment.
         """
         minted = oracle.mints[dot]
         if self._oracle.writes[minted.write].value is None:

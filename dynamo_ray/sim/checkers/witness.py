@@ -225,7 +225,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Note the data that a snapshot may save, so that recovering it is not seen as a bug."""
+        """Record a partition's data during a snapshot, as a restart may validly bring it back."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -382,7 +382,7 @@ def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | No
 
 
 def has_seen(state: bytes, other: bytes) -> bool:
-    """Return whether the vector clock of `state` covers all versions that `other` has seen."""
+    """Return whether the vector clock of `state` dominates or equals the clock of `other`."""
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))

@@ -185,9 +185,7 @@ def test_idle_blocking_client_hands_its_socket_io_back_to_the_event_loop(setup):
     assert not setup.requests.sender or not setup.requests.sender.has_socket
 
 
-def test_event_loop_notices_the_loss_of_a_connection_that_calling_threads_borrowed(
-    setup, monkeypatch
-):
+def test_blocking_client_notices_a_dead_node_while_no_call_is_using_its_socket(setup, monkeypatch):
     """The loop's wait is made endless, so that only the closed socket can wake it."""
     waits, first = setup.inner.background.loop._waits, setup.owners(b"key")[0]
     endless, real = threading.Event(), waits._has_events

@@ -132,7 +132,7 @@ async def test_lock_is_kept_and_released_despite_lost_replies(exact):
 
 
 @served
-async def test_lock_confirmed_after_its_ttl_does_not_count_as_held(exact):
+async def test_acquiring_a_lock_fails_if_the_reply_arrives_after_the_lock_has_expired(exact):
     late = asyncio.create_task(hold(Faulty(exact, put=[delay_reply(4)]).lock(wait_s=0)))
     await asyncio.sleep(0.1)
     async with exact.lock("k"):
@@ -197,7 +197,7 @@ async def test_lock_retries_temporary_errors_until_its_wait_ends_but_not_permane
 
 
 @served
-async def test_lock_that_expires_after_its_with_block_raises_no_error(exact):
+async def test_lock_that_expires_during_a_slow_release_raises_no_error(exact):
     async def delay(send):
         await asyncio.sleep(4)
         return await send()

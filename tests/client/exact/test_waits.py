@@ -99,7 +99,7 @@ def test_wait_for_a_key_change_returns_after_a_put_an_add_a_renew_or_a_delete(tm
     run(scenario())
 
 
-def test_wait_ignores_refused_writes_and_deletes_of_an_absent_key(tmp_path):
+def test_wait_for_a_key_change_is_not_ended_by_writes_that_change_nothing(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, exact, writer):
             task = await waiting(exact, timeout_s=15)  # longer than times.timeout_max_s

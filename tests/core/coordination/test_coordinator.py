@@ -812,7 +812,7 @@ def test_put_is_still_replicated_to_a_new_owner_that_was_not_ready_at_first() ->
     assert isinstance(done, PutDone) and not done.failures
 
 
-def test_suspected_current_owner_is_skipped_after_view_exchange() -> None:
+def test_put_retried_after_a_ring_update_skips_a_new_owner_suspected_to_be_down() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)

@@ -52,7 +52,7 @@ def is_gone(stage: Stage) -> bool:
     "n, is_enabled, first",
     [(2, True, Accept), (3, True, Accept), (4, True, Vote), (3, False, Vote)],
 )
-def test_expiry_skips_the_paxos_prepare_phase_only_if_enabled_and_two_owners_are_a_majority(
+def test_expiry_skips_paxos_prepare_only_if_that_is_enabled_and_the_quorum_size_is_two(
     n, is_enabled, first
 ):
     stage = leased(n, is_enabled=is_enabled)
@@ -60,7 +60,7 @@ def test_expiry_skips_the_paxos_prepare_phase_only_if_enabled_and_two_owners_are
     assert is_gone(stage)
 
 
-def test_owner_that_missed_a_later_write_does_not_replace_it_with_a_tombstone() -> None:
+def test_expiry_of_an_old_value_on_a_stale_replica_does_not_delete_the_newer_value() -> None:
     stage = leased()
     stage.only(1, 2)
     stage.put(1, b"lasting")
@@ -88,7 +88,7 @@ def test_tombstone_stays_while_an_owner_does_not_reply() -> None:
     assert [has_value(one.content) for one in registers(stage)] == [False, False, True]
 
 
-def test_tombstone_that_the_last_owner_refused_is_written_again_before_it_is_removed() -> None:
+def test_tombstone_refused_by_one_replica_is_resent_before_it_is_garbage_collected() -> None:
     stage = leased()
     acceptor = stage.nodes[2].owner.acceptor
     acceptor.least_promised[0] = make_ballot(acceptor.meta(0).acceptor_ids, 1000, b"somebody")

@@ -83,7 +83,7 @@ def test_ballots_are_ordered_by_acceptor_ids_then_counter_then_proposer() -> Non
 
 
 @given(BALLOTS, BALLOTS, st.binary(max_size=9))
-def test_a_register_is_read_as_it_was_written(
+def test_paxos_state_of_a_key_round_trips_through_its_encoding(
     promised: bytes, accepted: bytes, rest: bytes
 ) -> None:
     written = Register(promised, accepted, rest).to_bytes()
@@ -181,7 +181,7 @@ def test_acceptor_reply_waits_only_for_the_fsync_of_the_registers_that_it_report
     assert registers.reply("a", "A", [(0, b"a")]) == [Reply("a", "A")]
 
 
-def test_changes_of_a_failed_append_are_undone() -> None:
+def test_paxos_state_is_rolled_back_if_its_log_append_fails() -> None:
     registers = Registers([{b"a": b"0"}, {}])
     synced = registers.put([(0, b"a", b"1")])
     registers.on_synced(synced.position)
@@ -221,7 +221,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_acceptor_refuses_ballots_issued_before_another_acceptor_lost_its_promises() -> None:
+def test_acceptor_refuses_old_ballots_once_a_peer_that_lost_its_state_takes_a_new_id() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))

@@ -53,7 +53,7 @@ def test_delayed_tombstone_removal_does_not_remove_a_later_write(stage: Stage) -
     assert stage.get(1) == b"new"
 
 
-def test_node_deletes_its_paxos_state_after_handing_over_a_partition_but_not_if_replaced(
+def test_node_deletes_its_paxos_state_after_a_transfer_but_keeps_it_if_the_node_is_replaced(
     stage: Stage,
 ) -> None:
     stage.put(0, b"value")

@@ -87,9 +87,7 @@ def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
-def test_transfer_target_becomes_a_voter_even_if_the_source_never_voted_due_to_a_full_disk() -> (
-    None
-):
+def test_new_owner_can_vote_in_paxos_even_if_a_full_disk_kept_the_old_owner_from_voting() -> None:
     source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
     source.begin(KNOWN, is_new=True)
     source.on_failed(cut_back=True)
@@ -98,7 +96,7 @@ def test_transfer_target_becomes_a_voter_even_if_the_source_never_voted_due_to_a
     assert target.owner.acceptor.votes_for(0)
 
 
-def test_replica_can_vote_in_paxos_after_moving_through_a_node_with_a_full_disk() -> None:
+def test_new_owner_can_vote_in_paxos_even_if_an_intermediate_owner_had_a_full_disk() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)

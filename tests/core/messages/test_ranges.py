@@ -60,7 +60,7 @@ def test_range_request_is_refused_unless_sender_and_node_agree_on_the_whole_ring
     assert reply_of(ask(at, Range(b"", b"", 9), epoch=at._ring.epoch)).last
 
 
-def test_range_page_names_the_possibly_incomplete_partitions() -> None:
+def test_range_reply_lists_the_partitions_that_may_have_lost_writes() -> None:
     at = node()
     at.replica.doubted = frozenset({0, 1})
     assert reply_of(ask(at, Range(b"", b"", 9))).doubted == sorted(at.replica.owned)
@@ -113,7 +113,7 @@ def test_concurrent_and_later_range_requests_share_a_single_sort_of_the_keys(
 
 
 @native
-def test_new_range_request_does_not_restart_a_key_sort_in_progress(
+def test_second_range_request_does_not_restart_the_build_of_the_sorted_key_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 40)
@@ -147,7 +147,7 @@ def test_first_range_request_yields_to_others_while_keys_are_sorted(
     assert answers(ask(at, Range(prefix, b"500", 9))) == [second]
 
 
-def test_range_page_shows_the_keys_present_when_it_is_answered(
+def test_range_query_reflects_writes_made_while_it_was_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The page also lists the partitions that are doubted at that time."""
@@ -163,7 +163,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_paused_background_key_sort_ignores_early_wakeups(
+def test_throttled_key_indexing_does_not_resume_before_its_pause_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)

@@ -38,9 +38,7 @@ def allocator_of_a(run: int = 1) -> DotAllocator:
     return dots
 
 
-def test_dots_continue_the_counter_of_an_existing_key_and_use_a_fresh_writer_id_for_a_new_key() -> (
-    None
-):
+def test_each_new_key_gets_its_own_vector_clock_id_whose_counter_later_writes_increment() -> None:
     dots = allocator_of_a()
     assert dots.next_dot(b"x", None) == dot("a", 1, key_epoch=1)
     assert dots.next_dot(b"y", None) == dot("a", 1, key_epoch=2)
@@ -48,16 +46,16 @@ def test_dots_continue_the_counter_of_an_existing_key_and_use_a_fresh_writer_id_
     assert dots.next_dot(b"x", held) == dot("a", 2, key_epoch=1)
 
 
-def test_node_uses_a_fresh_writer_id_for_its_first_write_to_an_existing_key() -> None:
+def test_first_write_of_a_node_to_an_existing_key_starts_a_new_vector_clock_entry() -> None:
     assert allocator_of_a().next_dot(KEY, state(version(dot("b", 4), b"v"))) == A1
 
 
-def test_new_incarnation_reuses_no_earlier_writer_id() -> None:
+def test_restarted_node_writes_under_a_new_vector_clock_id() -> None:
     held = state(version(A1, b"v"))
     assert allocator_of_a(run=2).next_dot(KEY, held) == dot("a", 1, run=2)
 
 
-def test_node_without_an_incarnation_refuses_writes_and_allocates_no_writer_id() -> None:
+def test_node_refuses_writes_until_it_has_a_unique_id_for_its_current_run() -> None:
     node = Replica(node_id("a"), Settings(partitions=1), [{}], frozenset({0}))
     put = Mint([KEY], [0], [b"v"], [None], [bytes(16)], [0], b"")
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
@@ -68,7 +66,7 @@ def test_node_without_an_incarnation_refuses_writes_and_allocates_no_writer_id()
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
 
 
-def test_key_that_was_dropped_and_received_again_gets_a_new_writer_id() -> None:
+def test_node_reuses_no_version_id_after_dropping_a_key_and_receiving_an_older_copy() -> None:
     """The node hands off a:1 and a:2 and gets only a:1 back. It must not mint a:2 again."""
     dots = allocator_of_a()
     first = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
@@ -82,7 +80,9 @@ def test_key_that_was_dropped_and_received_again_gets_a_new_writer_id() -> None:
     assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
 
-def test_node_retires_its_writer_id_for_a_key_on_learning_that_it_has_used_a_newer_one() -> None:
+def test_node_takes_a_fresh_vector_clock_id_if_a_put_context_shows_that_its_id_is_outdated() -> (
+    None
+):
     """The node holds the key in key epoch 1, but a reader's context has a dot of key epoch 2."""
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state

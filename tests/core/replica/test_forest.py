@@ -55,7 +55,7 @@ def test_merkle_tree_is_restored_after_a_failed_append() -> None:
     assert root(at.forest) == before
 
 
-def test_uncompared_and_empty_partitions_have_no_merkle_tree() -> None:
+def test_merkle_tree_is_built_only_on_demand_and_never_for_an_empty_partition() -> None:
     forest = MerkleForest([{b"k": STATE}, {}])
     forest.on_changed([0, 1], [b"k", b"l"])
     forest.on_tick()
@@ -85,7 +85,7 @@ def test_hashing_is_limited_per_call_and_per_tick() -> None:
     assert root_of(forest.branches(0)) == from_scratch(held)
 
 
-def test_large_values_use_more_of_the_hashing_budget() -> None:
+def test_merkle_tree_of_a_few_large_values_is_not_built_in_a_single_step() -> None:
     large = state(version(dot("a", 1), bytes(1024 * 1024)))
     forest = MerkleForest([{b"%d" % i: large for i in range(10)}])
     assert not forest.is_ready(0)

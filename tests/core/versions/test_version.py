@@ -52,7 +52,7 @@ def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_single_version_fast_path_excludes_a_key_whose_clock_has_seen_a_later_write() -> None:
+def test_fast_path_skips_a_key_if_its_vector_clock_is_ahead_of_its_only_version() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 

@@ -43,7 +43,7 @@ def one_node(durability: str) -> Settings:
     return Settings(n=1, r=1, w=1, durability=durability)
 
 
-def test_put_waits_for_fsync_at_durability_synced(
+def test_put_waits_for_fsync_if_durability_is_set_to_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -71,7 +71,7 @@ def test_put_waits_for_fsync_at_durability_synced(
     run(scenario())
 
 
-def test_node_learns_that_a_log_record_was_fsynced_even_if_no_client_waits_for_it(
+def test_background_write_is_marked_durable_after_an_fsync_even_if_no_client_waits(
     tmp_path: Path,
 ) -> None:
     """Hinted handoff and transfers of a changed key wait until the node learns of its fsync."""
@@ -92,7 +92,7 @@ def test_node_learns_that_a_log_record_was_fsynced_even_if_no_client_waits_for_i
     run(scenario())
 
 
-def test_concurrent_puts_share_fsyncs_at_durability_synced(
+def test_concurrent_puts_share_fsyncs_if_durability_is_set_to_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -113,7 +113,7 @@ def test_concurrent_puts_share_fsyncs_at_durability_synced(
     run(scenario())
 
 
-def test_put_waits_only_for_log_append_at_durability_written(
+def test_put_waits_for_the_log_append_but_not_the_fsync_if_durability_is_set_to_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -142,7 +142,7 @@ def test_put_waits_only_for_log_append_at_durability_written(
     run(scenario())
 
 
-def test_log_is_fsynced_in_background_at_durability_written(tmp_path: Path) -> None:
+def test_log_is_fsynced_in_the_background_if_durability_is_set_to_written(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
@@ -227,7 +227,7 @@ def test_in_process_test_cluster_never_calls_fsync(
     assert fsyncs == []
 
 
-def test_put_does_not_wait_for_the_log_at_durability_memory(
+def test_put_does_not_wait_for_the_log_if_durability_is_set_to_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

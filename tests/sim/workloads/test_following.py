@@ -126,7 +126,7 @@ def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
         assert run.ray.removals == {run.cluster.node("n3").id: run.cluster.node("n4").id}
 
 
-def test_node_cut_off_together_with_the_leader_is_replaced_even_without_a_spare_machine():
+def test_node_on_an_isolated_machine_is_replaced_even_if_the_lead_coordinator_ran_there():
     with started() as run:
         assert run.ray.journal.leader == "c1"
         run.after(1, lambda: run.ray.split(["m1"]))
@@ -300,7 +300,7 @@ GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[FollowingRun], None], str
 
 @pytest.mark.parametrize("is_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("guard", GUARDS)
-def test_node_is_replaced_unsafely_only_if_a_safety_check_is_removed(
+def test_each_safety_check_is_needed_to_prevent_an_unsafe_node_replacement(
     guard, is_removed, monkeypatch
 ):
     owner, changes, fault, reason = GUARDS[guard]

@@ -19,7 +19,7 @@ from dynamo_ray.wire.tls.certificates import RAY, Certificates, CertPaths, Loade
 from tests.wire.tls.conftest import DAY, EARLY, ENDED, HERE, NOW, write
 
 
-def test_loaded_certificate_has_its_expiry_digest_and_authority(
+def test_loading_a_certificate_gives_its_expiry_time_its_fingerprint_and_its_ca(
     folder: Path, renew: Callable[..., Path]
 ) -> None:
     ends = NOW.replace(year=NOW.year + 2, microsecond=0)
@@ -78,7 +78,7 @@ def test_wildcard_listen_address_is_refused_with_certificates(folder: Path, host
         Certificates(str(folder)).check_address(host)
 
 
-def test_authority_file_with_200_certificates_is_refused(folder: Path) -> None:
+def test_oversized_ca_bundle_is_refused(folder: Path) -> None:
     one = (folder / "ca.crt").read_bytes()
     (folder / "ca.crt").write_bytes(one * 200)
     with pytest.raises(CertificateError, match="could join"):
