@@ -290,10 +290,7 @@ def quorum_of(name: str, wanted: int) -> int:
 
 
 def bool_of(name: str, given: Any) -> bool:
-    """Convert `given`, the argument called `name`, to a bool.
-
-    Raises WrongTypeError for a string, because even "no" would count as true.
-    """
+    """Convert the argument `name` to a bool. A str raises WrongTypeError, since "no" is truthy."""
     if hasattr(given, "__bool__"):  # true for numbers and for other libraries' booleans
         try:
             return bool(given)

@@ -1,7 +1,6 @@
 """The format of the objects codec, which docs/internals/formats.md specifies.
 
-A value is a header, a msgpack document, and the buffers of its arrays and tables. The buffers are
-outside the document so that they are copied only once.
+A value is a header, a msgpack document, then array and table buffers (kept apart to save a copy).
 """
 
 from __future__ import annotations

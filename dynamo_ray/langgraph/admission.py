@@ -76,8 +76,9 @@ def position_of(head: Head) -> Position:
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
     """Return why the run `run_id` may not write to a LangGraph thread, or None if it may.
 
-    `head` is the thread's current state, and `seen` its state when the run read it or, if
-    `has_acquired`, first wrote to it. A run that never read (`seen` is None) may always write.
+    `head` is the thread's current metadata. `seen` is the thread's version when the run read it,
+    or at the run's first write if it has written (`has_acquired`). If `seen` is None, the run
+    never read the thread, and may always write.
     """
     if head.writer == run_id or seen is None:
         return None
@@ -99,9 +100,9 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
 
 
 def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
-    """Return the thread metadata `head`, updated to make `run_id` the thread's only writer.
+    """Return a LangGraph thread's metadata (`head`), updated so that only `run_id` may write.
 
-    This also cancels any pruning or copying that is in progress.
+    This also cancels any pruning or copying of the thread that is in progress.
     """
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
@@ -119,8 +120,8 @@ def end_epoch(head: Head) -> Head:
 def effective_writes(writes: Iterable[Write]) -> list[Write]:
     """Return a checkpoint's pending writes, deduplicated, in the order LangGraph applies them.
 
-    `writes` are oldest first. Of writes with the same task id and index, the first is kept, but in
-    LangGraph's special channels (such as errors and interrupts) the last.
+    `writes` are oldest first. Duplicates share a task id and index. The oldest duplicate wins,
+    except in LangGraph's special channels (such as errors and interrupts), where the newest wins.
     """
     slots: dict[tuple[str, int], Write] = {}
     for write in writes:
@@ -137,17 +138,18 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
     """Return whether the graph run that was resumed with the value `answer` may still be running.
 
-    It counts as running until a task interrupts again or fails. The checkpoint's pending `writes`
-    may be stored in any order, so this compares the sequence numbers (epochs) of their runs.
+    That holds until the checkpoint's `writes` show a new interrupt or error. Writes may be stored
+    out of order, so they are compared by the sequence numbers (epochs) of their runs.
     """
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     return 0 < last_stop(writes) < answer.epoch
 
 
 def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
-    """Return whether an interrupted graph has saved any progress since it was resumed.
+    """Return whether an interrupted LangGraph graph has saved any progress since it was resumed.
 
-    `entries` are the latest checkpoint's writes. `asked` is the interrupted run's sequence number.
+    `head` is the thread's metadata, `entries` are the writes of its latest checkpoint, and `asked`
+    is the sequence number of the run that was interrupted.
     """
     inputs = [one.number for one in entries if one.task_id == NULL_TASK and one.epoch > asked]
     return bool(inputs) and head.entry_count - min(inputs) >= len(inputs)
@@ -159,5 +161,5 @@ def last_stop(writes: Iterable[Write]) -> int:
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the resume value `answer` is stale because a later run was interrupted."""
+    """Return whether the graph was interrupted again after the run that `answer` resumed."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

@@ -1,9 +1,10 @@
-"""Detects conflicts when two graph runs resume the same interrupt with different values.
+"""Detects conflicts when two LangGraph runs resume the same interrupt with different values.
 
-Normally the new value replaces the old one, and the old run can no longer write. The new run is
-rejected instead in two cases. (1) The old value has no interrupt id but the new one has, so
-LangGraph would pass the old value to the graph node's next interrupt. (2) The old run is alive and
-has stored steps based on the old value, which the new run would continue with a different value.
+Normally the new run wins, and the old run can no longer write. But the new run is rejected if:
+
+- the old run is alive, and has saved steps that depend on the old value; or
+- only the new value names an interrupt id. LangGraph would then keep the old value too, and wrongly
+  use it to answer the graph node's next interrupt.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 
 
 class OpenAnswer:
-    """Detects conflicts with an unfinished LangGraph run that resumed the same interrupt.
+    """Detects conflicts with an earlier, unfinished LangGraph run that resumed the same interrupt.
 
-    `value` is that run's resume value. If `is_binding`, that run may be alive and has saved steps
-    based on the value, so a different value must be rejected.
+    `value` is the earlier run's `Command(resume=...)` value. `is_binding` rejects any other value,
+    because the earlier run may still be alive and has saved steps that depend on its value.
     """
 
     def __init__(
@@ -41,7 +42,7 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record a task's resume values. Return a Refusal if another run's value conflicts."""
+        """Record the values that resumed `task`. Return any conflict with the other run's value."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

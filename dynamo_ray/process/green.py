@@ -146,8 +146,7 @@ class RealThread:
 class Completion:
     """Tells one waiting thread or greenlet that another thread has finished its work.
 
-    It uses no lock, so a signal handler can wait on a Completion even if the interrupted code is
-    waiting on another.
+    It uses no lock, so a signal handler can wait even if the interrupted code is waiting too.
     """
 
     __slots__ = ("_done", "_waiter")

@@ -318,7 +318,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Hide more of Ray's log lines, by replacing Ray's filter regex with `pattern(regex)` once."""
+    """Hide more of Ray's log lines, by wrapping Ray's log filter regex in the class `pattern`."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)

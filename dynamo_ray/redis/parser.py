@@ -59,7 +59,7 @@ class Parser:
         return not self._left
 
     def unread(self, commands: bytes) -> None:
-        """Prepend encoded commands to the input buffer. No part of it may have been parsed yet."""
+        """Put encoded commands at the front of the input buffer, which must be wholly unparsed."""
         self._data = commands + self._data
 
     def feed(self, chunk: bytes) -> None:
@@ -158,7 +158,7 @@ class Parser:
 
 
 def only_command(data: bytes) -> list[bytes] | None:
-    """Return the words if `data` is exactly one short RESP array with no line break in a word."""
+    """Quickly parse `data` as one short RESP command. Return None if it needs the full parser."""
     if len(data) > SHORT_BYTES:
         return None
     lines = data.split(b"\r\n")

@@ -151,7 +151,7 @@ class SimCluster(Hosts):
         return self.operator.is_done and self.upgrade.is_done
 
     def has_votes(self) -> bool:
-        """True if Paxos state recovery has finished in all partitions that can recover unaided."""
+        """True if nodes have recovered all lost Paxos state, except where an operator must act."""
         # Partitions in which a majority of the owners lost their votes are ignored, because they
         # cannot recover without an operator.
         return self._recovering().keys() == self.lost_votes()

@@ -444,7 +444,7 @@ class Hosts:
         return self.members[process.host]
 
     def current_level(self) -> int:
-        """Return the feature level of the running simulated process. Clients have the latest."""
+        """Return the protocol level that the current process supports (for clients, the latest)."""
         process = self.world.current
         host = None if process is None else self.members.get(process.host)
         return LATEST if host is None else host.level

@@ -175,7 +175,9 @@ def test_restore_dry_run_counts_new_newer_concurrent_and_already_known_keys(tmp_
     run(scenario())
 
 
-def test_put_after_restore_does_not_reuse_a_dot_of_a_node_that_lost_the_key(tmp_path: Path) -> None:
+def test_put_gets_an_unused_version_id_after_a_lost_key_is_restored_from_backup(
+    tmp_path: Path,
+) -> None:
     """A put after a restore must not reuse a dot that the node minted before it lost the key.
 
     The backup brings back an early version. If the node continued counting from that version,

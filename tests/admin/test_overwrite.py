@@ -174,7 +174,7 @@ def test_restore_by_prefix_works_with_a_different_partition_count(
     ("prefix", "current", "expected"),
     [(b"p", None, b"old"), (b"p:", b"new", b"new"), (b"p:7", None, b"old"), (b"q", None, None)],
 )
-def test_restore_by_prefix_includes_the_column_types_of_dataset_rows(
+def test_restoring_a_dataset_by_key_prefix_also_restores_its_schema(
     run_scenario, prefix, current, expected
 ):
     async def scenario(site: Site) -> None:
@@ -494,7 +494,7 @@ def test_deduplication_set_is_restored_as_a_whole(
     run_scenario(scenario)
 
 
-def test_restore_writes_the_contents_of_a_deduplication_set_before_the_key_that_names_it(
+def test_restore_writes_the_data_of_a_first_seen_set_before_the_pointer_to_that_data(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
@@ -520,7 +520,7 @@ def test_restore_writes_the_contents_of_a_deduplication_set_before_the_key_that_
     run_scenario(scenario)
 
 
-def test_merging_restore_skips_a_deduplication_set_whose_data_was_deleted(
+def test_restore_without_overwrite_skips_a_partly_deleted_first_seen_set(
     run_scenario: Any, tmp_path: Path
 ) -> None:
     async def scenario(site: Site) -> None:

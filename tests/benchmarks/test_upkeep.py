@@ -25,7 +25,7 @@ def a_round(marking: float, nothing: float, again: float) -> dict[str, Window]:
     )
 
 
-def test_overhead_is_computed_from_measurements_of_the_same_round() -> None:
+def test_merkle_overhead_is_computed_against_the_baseline_of_the_same_benchmark_round() -> None:
     rounds = [a_round(102, 100, 103.02), a_round(306, 300, 309.06), a_round(102, 100, 99.96)]
     lines = upkeep.told(rounds)
     assert lines[0] == "3 rounds of 200 puts"

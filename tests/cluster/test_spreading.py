@@ -147,7 +147,9 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
     assert not (tmp_path / "n1").exists()
 
 
-def test_spread_option_is_fixed_at_creation(tmp_path: Path) -> None:
+def test_choice_of_one_or_many_machines_is_fixed_when_the_cluster_is_created(
+    tmp_path: Path,
+) -> None:
     spread = replace(arguments(3), spread=True)
     disk_names.inspect(tmp_path / "a", give_name="a")  # `start` may run on a storage machine
     preparing.create_or_read(tmp_path / "a", "c", spread)

@@ -75,7 +75,9 @@ def check_round_trip(state: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", REGISTERS)
-def test_register_takes_little_memory_and_the_table_counts_it(name: str) -> None:
+def test_c_table_stores_paxos_state_compactly_and_reports_its_memory_use_accurately(
+    name: str,
+) -> None:
     state, most = REGISTERS[name]
     table, taken = left_by(lambda: table_of(state))
     counted = table.__sizeof__()
@@ -99,7 +101,7 @@ def test_paxos_state_round_trips_through_the_c_table_even_if_corrupt_or_truncate
             check_round_trip(state[:at] + bytes([state[at] ^ bits]) + state[at + 1 :])
 
 
-def test_table_returns_random_registers_of_any_size_unchanged() -> None:
+def test_random_paxos_state_of_any_size_round_trips_through_the_c_table() -> None:
     rng = random.Random(0)
     for size in range(1100):  # past the largest head that is packed
         promised = rng.randbytes(rng.choice((0, 15, 16, 52, 255, 256)))

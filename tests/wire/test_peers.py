@@ -537,7 +537,7 @@ def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> No
         assert pinged == 2 * [*[False] * MAX_SKIPPED_PINGS, True]
 
 
-def test_incoming_ping_is_no_proof_of_liveness_while_a_call_is_unanswered(on_net: Any) -> None:
+def test_peer_that_sends_pings_but_answers_nothing_is_disconnected(on_net: Any) -> None:
     """Otherwise a member that can send to us, but not receive from us, would never be suspected."""
 
     @on_net

@@ -43,9 +43,9 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Survey Ray's machines. Return (reachable machines, draining machines, unmounted disks).
+        """Return, by name, Ray's (reachable machines, draining machines, disks not yet mounted).
 
-        Each is identified by name. A machine is probed if `is_in_doubt(name)` says it may be down.
+        `is_in_doubt(name)` says whether a machine may be down. If so, a connection to it is tried.
         """
         alive = _alive()
         draining = {*draining_nodes()}
@@ -102,7 +102,7 @@ class Presence:
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines that could host a new storage node. Changes nothing on their disks.
 
-    Skips machines that have yet to mount the disk of a node that remains in the ring (`staying`).
+    Skips a machine if the disk of an existing node (in `staying`) belongs there but is not mounted.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -121,9 +121,9 @@ def _alive() -> RayNodes:
 def _expected_disks(
     info: ClusterInfo, members: Sequence[Member], alive: RayNodes
 ) -> dict[str, set[str]]:
-    """Return {Ray node id: names of the disks that should be mounted on that Ray node}.
+    """Return {Ray node id: names of the data disks that should be mounted on that Ray node}.
 
-    A Ray node should have the disk that `members` last used at the same IP address or host name.
+    A disk is expected at the IP address or host name where one of `members` last used it.
     An address or host name that matches several disks is ignored.
     """
     by_address: defaultdict[str, set[str]] = defaultdict(set)

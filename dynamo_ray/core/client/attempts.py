@@ -1,16 +1,16 @@
 """Client-side failover: sends a request to one coordinator after another until one answers.
 
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
-is tried in parallel. Resending a put is safe, because nodes recognise its put id. If the first
-attempt of a resent put succeeds after all, the put is sent to its coordinator once more, as a
-retry. Nodes record the put ids of retries, so a delayed duplicate of the put does not show up as a
-new write (the rule one-event in docs/internals/invariants.md).
+is tried in parallel. Resending a put is safe, because nodes recognise its put id.
+
+Nodes record the ids of puts flagged as retries, so that a delayed duplicate does not show up as a
+new write (rule one-event in docs/internals/invariants.md). A first attempt lacks that flag. So if
+it succeeds after a retry was sent, the client repeats it with the flag.
 
 Retries are limited, so that they do not multiply the load during an outage:
 
 - After two coordinators have reported overload, the request fails.
-- Keys that a coordinator reports as unavailable are retried at just one other coordinator, in case
-  the first one is cut off from the nodes.
+- Unavailable keys are retried at just one other coordinator, in case the first one is cut off.
 - Keys with an unknown outcome are not retried. That decision is left to the caller.
 """
 
@@ -185,7 +185,7 @@ class Attempts(Generic[C]):
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _lacks_mark(self, request: ClientRequest | None) -> bool:
-        """True if `request` is the original of a put that was resent to another coordinator."""
+        """True if `request` is a put's first attempt, and a retry went to another coordinator."""
         if not isinstance(request, ClientPut) or request.options.again:
             return False
         is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]

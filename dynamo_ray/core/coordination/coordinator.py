@@ -58,10 +58,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
-        """Return how much work the C fast path may admit for `client` without consulting Python.
+        """Return how much work the C fast path may accept from `client` without consulting Python.
 
-        That much work affects neither the concurrency limit nor the fair queue, so the C code
-        reports only its totals, to `on_inline_ended`.
+        The amount is too small to affect admission control or fairness between clients, so the C
+        code need not report each request. It reports only totals, to `on_inline_ended`.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):
@@ -91,10 +91,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self.missed.reads -= len(request.message.keys)
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
-        """Record the stale replicas that gets on the fast path have found.
+        """Schedule read repairs and update staleness metrics for gets that C code has served.
 
-        `keys` has a (key, size in bytes) for each key that needs a delayed read repair. `missed_ms`
-        has the age of each write that was missing from a reply to a client.
+        `keys` lists the (key, size in bytes) to repair, `missed_ms` the ages of writes that gets
+        missed.
         """
         for key, size in keys:
             self.delayed_repairs.add(key, size)

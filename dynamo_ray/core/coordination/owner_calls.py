@@ -1,8 +1,7 @@
 """The base class of coordinators: it queues client requests and tracks the calls to nodes.
 
 A coordinator holds only the requests in flight, so any coordinator can serve any request, and
-losing one loses no data. Callers pass in the time: `now` is monotonic time in seconds, and
-`wall_ms` is wall time.
+losing one loses no data. Callers pass in monotonic seconds (`now`) and wall time (`wall_ms`).
 """
 
 from __future__ import annotations
@@ -197,17 +196,14 @@ class BaseCoordinator(ABC, Generic[G, S]):
     # ---- requests on the fast path
 
     def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
-        """Return whether a request may take the fast path.
-
-        `reads` is the number of keys that it reads, which is 0 for a write.
-        """
+        """Return whether a request that reads `reads` keys (0 for a write) may be served in C."""
         if not self._has_room_for(client, now):
             return False
         # The fast path starts all keys at once, but a large read must take turns with others.
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's bytes: `weight`, plus the values of the `reads` keys it reads."""
+        """Estimate a request's cost in bytes: its size (`weight`) plus `reads` returned values."""
         return self._fairness.weight(client, weight, reads)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:
@@ -320,7 +316,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     @abstractmethod
     def _resume(self, group: G, sent: S) -> None:
-        """Retry the request `sent`, now that views were exchanged with the node that refused it."""
+        """Resend a request that a node refused, after syncing membership views with that node."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:
@@ -347,7 +343,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Send the next keys of a queued request. Return their fair-queueing cost in bytes."""
+        """Send a queued request's next group of keys. Return the bytes to charge to its client."""
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))

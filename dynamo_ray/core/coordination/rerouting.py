@@ -37,10 +37,10 @@ def reroute(
     message: DataRequest,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
-    """Readdress `message` after a ring change, to the nodes that now replace node `meant_for`.
+    """Redirect a request for node `meant_for` to the nodes that replace it in the new `ring`.
 
-    `owners` are the keys' owners before the change, and `rows` optionally selects keys by index.
-    Returns one part per new recipient, or None if a node could then count twice towards the quorum.
+    `owners` are the keys' previous owners, and `rows` optionally selects keys by index. Returns the
+    request split by recipient, or None if a node could then count twice towards the quorum.
     """
     if type(message) not in COLUMNS:
         return None

@@ -1,11 +1,12 @@
-"""Batched Paxos: a *bulk round* commits a request's writes with one Accept to each replica.
+"""Batched Paxos: commits all writes of a request with one Accept message to each replica.
 
-It skips the prepare phase where that is safe (bulk_rules.py). Other operations get a Paxos round
-per key (`Proposer`), as does the batch if it is refused, times out, or the replicas change.
+A batch (*bulk round*) skips the prepare phase, so it holds only writes for which that is safe
+(bulk_rules.py). Other operations get a full Paxos round per key (`Proposer`). A batch also falls
+back to full rounds if it is refused or times out, or if the replicas change.
 
-If no majority has promised the ballot yet, the proposer computes the new value from its own copy,
-which may be stale. So it accepts that value only after another replica has. Otherwise a stale value
-could get the highest ballot, and a later prepare would lose an acknowledged write.
+Without promises from a majority, the proposer computes the new value from its own copy, which may
+be stale. So it accepts that value only after another replica has. Otherwise a stale value could get
+the highest ballot, and a later prepare would lose an acknowledged write.
 """
 
 from __future__ import annotations

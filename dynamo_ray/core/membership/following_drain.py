@@ -1,6 +1,6 @@
-"""Chooses where to move the replicas of draining machines when a full rebalance must wait.
+"""Chooses new nodes for the replicas on machines that Ray is about to shut down (draining).
 
-A full rebalance must wait if it would give replicas to nodes that are down or about to be replaced.
+Used when a full rebalance would give replicas to nodes that are down or about to be replaced.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Return {replica number: target node} for moving the replicas `slots` off draining nodes.
+    """Choose a new node for each replica in `slots`, and return {replica's ring index: node}.
 
-    Partitions with fewer than W live copies are skipped. Each target is up, and its machine has no
-    other copy of the partition, even after the pending node replacement (`ending`) completes.
+    Partitions with fewer than W live copies are skipped. A chosen node is up, and its machine has
+    no other copy of the partition, even after the pending node replacement (`ending`) completes.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

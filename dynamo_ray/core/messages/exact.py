@@ -153,7 +153,7 @@ class ExactDone:
 
 @value
 class Operate:
-    """A coordinator's request that an owner run operations on exact keys, as Paxos proposer."""
+    """A coordinator's request that a replica run linearizable operations, as Paxos proposer."""
 
     KIND: ClassVar[int] = 62
     keys: Sequence[bytes]

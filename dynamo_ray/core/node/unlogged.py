@@ -1,7 +1,6 @@
-"""Retrying of failed log appends at the durability level `memory`.
+"""Retries failed log appends on every tick, at the durability level `memory`.
 
-At this durability level, writes are acknowledged before they are logged, so they cannot be rolled
-back when an append fails. Instead, the node tries to log the affected keys again on every tick.
+At this level, writes are acknowledged before they are logged, so they cannot be rolled back.
 """
 
 # Until the retried append is fsynced, the node confirms no write as durable. A stand-in deletes its
@@ -37,9 +36,9 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The log position that must be fsynced before the node confirms any write as durable.
+        """The log position to fsync before any write counts as durable, after a failed append.
 
-        This is the position of the last retry of a failed append, or NEVER while a retry is due.
+        This is the position at which the append was retried, or NEVER until it has been retried.
         """
         return NEVER if self._failed_keys else self._retry_position
 

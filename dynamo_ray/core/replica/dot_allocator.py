@@ -29,7 +29,7 @@ class DotAllocator:
         """The stored keys whose next version must get a new writer id."""
 
     def begin(self, incarnation: bytes) -> None:
-        """Start assigning versions under `incarnation`, which must be new and already fsynced."""
+        """Start allocating version ids for a new incarnation of this node, once it is fsynced."""
         assert self._node + incarnation != self.prefix, "the same dots would be minted again"
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0
@@ -51,9 +51,9 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Make the key's next write use a new writer id if a merge brought back an old one.
+        """Prevent reuse of version ids if a merge restores a key that this node wrote and dropped.
 
-        This node forgot that id's counter when it deleted the key, so it could repeat a version id.
+        The restored counter may be outdated, so the key's next write starts a new clock entry.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

@@ -1,12 +1,11 @@
-"""The state machine that answers requests on one set, at a coordinator.
+"""The coordinator's logic for `first_seen`, which tells callers which keys are new to a set.
 
-  requests ─► look up in the index ─► append the new keys as the next segment, if it is absent
-                    ▲                        │ appended: add it to the index, and answer
-                    └── read what is missing ┘ it exists: another coordinator has appended
+A set is stored in the cluster as a log of numbered batches of keys (*segments*). The coordinator
+looks keys up in its index of that log, and appends the new ones with a put-if-absent. If another
+coordinator appended first, it reads the missing segments and tries again.
 
-A key is granted only once its segment is stored, and a segment is computed from all earlier ones.
-The index is therefore only a cache, and any number of coordinators can serve the same set. See the
-rule first-caller in docs/internals/invariants.md.
+A key is reported as new only once its segment is stored. So the index is only a cache, and many
+coordinators can serve one set. See the rule first-caller in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class Read:
 
 @value
 class Append:
-    """Tells the coordinator to put a log segment if it is absent, and call `on_appended`."""
+    """Effect: append a batch of keys to the log by put-if-absent, then call `on_appended`."""
 
     number: int
     segment: bytes
@@ -79,9 +78,10 @@ class _Round(NamedTuple, Generic[To]):
 
 
 class SeenLog(Generic[To]):
-    """A coordinator's copy of a `first_seen` set's log. At most one Read or Append is in flight.
+    """Answers `first_seen` requests on one deduplication set, from a cache of the set's log.
 
-    `on_segment(new log length, segment)` is called for each segment that is added to the index.
+    At most one Read or Append is in flight. `on_segment(new log length, batch)` is called for each
+    batch of keys that is added to the cache.
     """
 
     def __init__(
@@ -140,7 +140,10 @@ class SeenLog(Generic[To]):
         return [*effects, Append(self.length, segments.encode(round_.granted))]
 
     def on_read(self, page: Sequence[bytes | None]) -> list[Reply[To]]:
-        """Index fetched log segments (None marks the end). Return refusals if one is malformed."""
+        """Add batches of keys read from the log to the index. A None in `page` ends the log.
+
+        If a batch is malformed, returns error replies for all waiting requests.
+        """
         assert self._is_reading and self._round is None
         self._is_reading, size = False, 0
         for count, segment in enumerate(page, 1):
@@ -159,7 +162,7 @@ class SeenLog(Generic[To]):
         return []
 
     def on_appended(self, is_stored: bool) -> list[Reply[To]]:
-        """Return the replies for a stored log segment. After a conflict, requeue its requests."""
+        """Finish a log append: return its replies if it succeeded, or else retry its requests."""
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:
@@ -170,7 +173,7 @@ class SeenLog(Generic[To]):
         return []
 
     def on_failed(self, refusal: Refused) -> list[Reply[To]]:
-        """Refuse all requests, because a Read or Append failed or has an unknown outcome."""
+        """Fail all waiting requests, because a log read or append failed or may have failed."""
         # A segment that is stored late is valid, and its callers find it when they ask again.
         waiters = [*(self._round.waiters if self._round else ()), *self._queue.rows]
         self._queue.rows.clear()

@@ -22,7 +22,7 @@ OnRead = Callable[[State, CheckpointEntry], None]
 
 
 class Query(NamedTuple):
-    """The arguments of `list`, apart from the limit. None matches everything."""
+    """The filters for listing LangGraph checkpoints. A filter of None matches everything."""
 
     thread_id: Any
     namespace: str | None

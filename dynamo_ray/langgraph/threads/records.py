@@ -74,7 +74,7 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """A summary of stored batches of checkpoints: their count, highest id and last log position."""
+    """A summary of a thread's older history: batch count, highest checkpoint id and log index."""
 
     total: int = 0
     highest_id: str = ""
@@ -91,8 +91,8 @@ class Paged(NamedTuple):
 class Head(NamedTuple):
     """The root record of a LangGraph thread, which every commit replaces by compare-and-set.
 
-    An *area* is a random key prefix for the thread's data, never reused once this record drops it.
-    The *epoch* is a fencing number: in each epoch, at most one graph run may write.
+    The `*_area` fields are random key prefixes, never reused, under which the thread's data is
+    stored. `epoch` is a fencing token: at most one graph run may write in each epoch.
     """
 
     thread_id: str
@@ -146,7 +146,7 @@ def length_of(body: Body) -> int:
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
-    """Copy a checkpoint or writes record, applying `change` to each value or blob reference."""
+    """Copy a log entry, applying `change` to each serialized value or blob reference in it."""
     if isinstance(entry, WritesEntry):
         return entry._replace(body=change(entry.body))
     channels = {name: change(body) for name, body in entry.channels.items()}

@@ -61,7 +61,7 @@ LOADED_CODE = installed_code()
 
 
 class Channel:
-    """A socket for msgpack messages. On a time-out it retries, unless `on_silence()` raises."""
+    """Sends and receives msgpack messages. After a time-out, calls `on_silence` and retries."""
 
     def __init__(
         self, connected: socket.socket, on_silence: Callable[[], None] = lambda: None

@@ -136,14 +136,14 @@ class RegisterStore:
         return None if log is None else self._appends.lend(log, max_bytes, bind)
 
     def take_back_log(self, borrowed: BorrowedVoteLog | None, *end: int) -> None:
-        """Take the log back from the C fast path, account for its appends, and resume writing."""
+        """Resume writing the log from Python, and account for what the C fast path has appended."""
         if borrowed is not None:
             self._appends.take_back(borrowed, *end)
             self._on_logged(borrowed.written, sum(map(size_of, borrowed.written)))
         self._writer.write_soon()
 
     def on_tick(self) -> None:
-        """Take an overdue snapshot, to free the disk space of deleted keys even on an idle node."""
+        """Take a snapshot if one is overdue, so that even an idle node reclaims disk space."""
         if self.log is not None and self.log.is_snapshot_overdue:
             self._maybe_snapshot()
 
@@ -201,7 +201,10 @@ class RegisterStore:
         self._maybe_snapshot()
 
     def _plain_log(self) -> DurableLog | None:
-        """Return the log, or None if there is none or metadata files must be updated with it."""
+        """Return the log if it is ready for direct appends, or else None.
+
+        It is not ready while an append might also have to update the store's metadata files.
+        """
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 
     def _start_append(self, batch: list[PersistVotes]) -> bool:

@@ -244,7 +244,7 @@ class NodeServer(Member):
     # ---- incarnations and views
 
     def renew(self) -> None:
-        """Start saving the new incarnation id that a node needs to resume puts after a log error.
+        """Save a new incarnation id in the background, so that puts can resume after a log error.
 
         The save is retried while the disk is full.
         """
@@ -424,8 +424,7 @@ async def open_node(
 ) -> NodeServer:
     """Recover a storage node from `data_dir`, and start and return its server.
 
-    The server listens on `host`, on the node's previous port if that is free. `recovering` receives
-    progress updates.
+    It listens on `host`, on its previous port if that is free. `recovering` gets progress updates.
     """
     budget = MemoryBudget()
     recovering = recovering or RecoveryProgress(member.name)

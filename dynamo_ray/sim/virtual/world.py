@@ -286,7 +286,7 @@ class Process(asyncio.AbstractEventLoop):
         self._signals.pop(fd, None)
 
     def on_signal(self, fd: int) -> None:
-        """Handle a worker thread's wakeup on `fd`, in the C fast path or by the reader callback."""
+        """Run the handler, in C or Python, for a file descriptor that a worker thread signalled."""
         if fd in self._signals and self._signals[fd].signal():
             self.is_serving_inline = True
         elif fd in self._readers:

@@ -262,7 +262,7 @@ class ExactWorkload:
             )
 
     def history_of(self, key: bytes) -> ExactHistory:
-        """Return the history in which to record operations on `key`; a new one after data loss."""
+        """Return the history that records operations on `key`, or a dummy if its data was lost."""
         # If data loss was accepted for the key, its earlier history no longer applies.
         is_lost = partition_of(key, self.plan.partitions) in self.history.lost
         return ExactHistory() if is_lost else self.history

@@ -126,7 +126,7 @@ def test_http_url_is_refused_as_ray_address() -> None:
         ("RAY_AUTH_TOKEN_PATH is set but file cannot be opened or is empty", "has no token for"),
     ],
 )
-def test_token_errors_of_ray_are_distinguished(told: str, advice: str) -> None:
+def test_each_ray_authentication_error_gets_its_own_advice(told: str, advice: str) -> None:
     """Ray's authentication errors, as worded in Ray 2.61, each map to specific advice."""
     error = attaching._connect_error(ray.exceptions.AuthenticationError(told), "192.0.2.10:6379")
     assert isinstance(error, AuthenticationError) and advice in str(error)
@@ -163,7 +163,7 @@ def with_token(path: str | Path) -> dict[str, str]:
 
 @SLOWLY
 @pytest.mark.ray
-def test_program_with_token_joins_ray_by_its_reported_address_or_ipv4_loopback(
+def test_program_with_the_auth_token_can_join_ray_at_its_advertised_or_loopback_address(
     launched: dict[str, Any],
 ) -> None:
     port = launched["address"].rpartition(":")[2]

@@ -75,7 +75,7 @@ def test_upgrade_plan_shows_protocol_levels_to_tell_apart_builds_with_the_same_v
 
 
 @pytest.mark.parametrize("version", ["0.9", "0.9.dev0"])
-def test_upgrade_suggests_the_all_option_only_for_a_development_build(
+def test_up_to_date_cluster_gets_a_hint_to_force_the_upgrade_only_on_a_development_build(
     dr: Command, fake: FakeCluster, version: str
 ) -> None:
     fake.plan = replace(fake.plan, version=version, turns=())

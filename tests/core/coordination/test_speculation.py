@@ -77,7 +77,7 @@ def test_node_stays_flagged_as_slow_until_it_acknowledges_a_write() -> None:
     assert speculation.slow == frozenset()
 
 
-def test_slow_node_flag_is_cleared_when_the_node_replies_that_its_disk_or_memory_is_full() -> None:
+def test_node_that_refuses_a_write_for_lack_of_space_no_longer_counts_as_slow() -> None:
     for code in (Code.READ_ONLY, Code.NO_MEMORY, Code.EXPIRED):
         speculation = Speculation()
         speculation.on_mint(1, A, 0.0)
@@ -86,7 +86,7 @@ def test_slow_node_flag_is_cleared_when_the_node_replies_that_its_disk_or_memory
         assert bool(speculation.slow) == (code == Code.EXPIRED)
 
 
-def test_suspected_node_no_longer_counts_as_slow() -> None:
+def test_slow_node_is_taken_off_the_slow_list_once_it_is_suspected_to_be_down() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     speculation.late(LATE_S, never_heard)

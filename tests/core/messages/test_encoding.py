@@ -161,7 +161,7 @@ def test_message_is_unchanged_after_encoding_and_decoding(message: Any) -> None:
     assert from_fields(kind, given) == message
 
 
-def test_overloaded_key_is_encoded_as_unavailable_for_old_clients() -> None:
+def test_per_key_overload_error_is_encoded_as_unavailable_so_that_old_clients_retry() -> None:
     """The first releases do not know OVERLOADED for a single key and would not retry it."""
     busy = Failure(1, Code.OVERLOADED, 2, 0, "busy")
     for done in (PutDone([b"c", None], (busy,)), GetDone([b"s", None], [b"", b""], False, (busy,))):
@@ -196,7 +196,7 @@ def test_retry_flag_is_encoded_only_if_it_is_set() -> None:
         assert from_fields(message.KIND, to_fields(again)) == again != message
 
 
-def test_request_options_can_be_truncated_to_omit_the_retry_flag() -> None:
+def test_dropping_the_retry_flag_from_request_options_keeps_the_other_options() -> None:
     options = RequestOptions(2, True, again=True)
     assert not options.is_basic
     basic = options.first(len(options.fields) - 1)

@@ -96,7 +96,7 @@ def test_recreated_watch_ignores_a_late_notification_meant_for_the_removed_watch
     assert near.on_notices(3, Notices([b"k"], [1])) == [watch]
 
 
-def test_server_removes_a_bounded_number_of_a_dropped_subscribers_watches_per_tick(monkeypatch):
+def test_watches_of_a_dropped_subscriber_are_removed_gradually_over_several_ticks(monkeypatch):
     monkeypatch.setattr(long_polls, "DROPS_PER_TICK", 1000)
     link = Link()
     for version in range(2500):
@@ -162,7 +162,7 @@ def test_spurious_notifications_make_a_waiter_read_less_often():
     assert pauses == [0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1, 0]
 
 
-def test_many_failing_keys_are_read_at_a_limited_rate(monkeypatch):
+def test_retries_are_rate_limited_if_reads_of_many_watched_keys_fail(monkeypatch):
     monkeypatch.setattr(client_waits, "SLOW_READS_PER_S", 100)
     waits, reads = Waits(ID), []
     for number in range(1000):

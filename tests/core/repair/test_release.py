@@ -15,7 +15,7 @@ def published() -> World:
     return at
 
 
-def test_source_keeps_its_copy_and_cannot_be_removed_until_the_target_confirms() -> None:
+def test_old_owner_keeps_a_transferred_partition_until_the_new_owner_confirms() -> None:
     at = published()
     at.lost = (CommitTransfer,)
     at.run()

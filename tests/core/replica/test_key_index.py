@@ -142,7 +142,7 @@ def test_index_of_many_keys_is_built_in_several_short_steps(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_sorted_keys_are_dropped_if_no_range_is_requested(
+def test_sorted_key_index_is_freed_after_a_while_without_range_queries(
     kind: Callable[[], dict[bytes, bytes]],
 ) -> None:
     maps = [kind()]

@@ -88,7 +88,7 @@ def test_overwriting_the_first_version_of_a_put_applied_twice_also_hides_the_sec
     assert read(merge(both, replaced_by(FIRST))) == {dot("c", 1): b"new"}
 
 
-def test_puts_that_each_replaced_the_other_are_not_both_lost() -> None:
+def test_one_value_survives_if_a_retried_put_and_a_later_put_overwrite_each_other() -> None:
     """A replaced put is minted again at another node, where it replaces its own successor."""
     between = state(version(dot("a", 2), b"between"), also_seen=[dot("a", 1)])
     again = state(version(dot("b", 1), b"old", STORED), also_seen=[dot("a", 1), dot("a", 2)])
@@ -116,7 +116,7 @@ def test_duplicate_of_a_deleted_put_shows_no_value() -> None:
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 
 
-def test_clock_drops_the_oldest_deduplication_markers_except_those_of_stored_versions() -> None:
+def test_vector_clock_forgets_the_oldest_put_ids_unless_their_values_are_still_stored() -> None:
     held = SECOND
     for number in range(MAX_IDLE_MARKS + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
@@ -140,7 +140,9 @@ _marks = st.lists(st.integers(0, 3), max_size=3)
 @given(
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), _marks), min_size=2, max_size=6)
 )
-def test_copies_with_duplicate_markers_converge_when_merged_repeatedly(told: list) -> None:
+def test_replicas_that_applied_the_same_put_separately_converge_when_merged_repeatedly(
+    told: list,
+) -> None:
     """This holds for any number of mints per put and any distribution of the marks."""
     copies, counts = [], dict.fromkeys("abc", 0)
     for node, number, marks in told:
@@ -164,7 +166,7 @@ def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
     return Mint([b"k"], [OWNED], [value], [None], [put_id], [0], again=True)
 
 
-def test_retried_put_gets_a_duplicate_marker_in_its_clock() -> None:
+def test_retried_put_is_recorded_in_the_keys_vector_clock_for_deduplication() -> None:
     node = replica(B)
     told = minted(node.on_mint("co", again(), NOW_MS))
     assert told.states == [node.maps[OWNED][b"k"]] and has_marks(told.states[0])
@@ -221,7 +223,9 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_duplicate_put_is_not_hidden_if_it_has_itself_overwritten_a_later_value() -> None:
+def test_deduplication_keeps_a_retried_put_that_overwrote_another_so_that_not_both_are_lost() -> (
+    None
+):
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -233,7 +237,9 @@ def test_duplicate_put_is_not_hidden_if_it_has_itself_overwritten_a_later_value(
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_suppression_of_a_duplicate_put_is_logged_and_then_replicated_once() -> None:
+def test_node_that_discards_a_duplicate_put_logs_the_result_then_sends_it_to_replicas_once() -> (
+    None
+):
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))

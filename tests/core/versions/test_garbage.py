@@ -52,7 +52,7 @@ def test_is_plain_value_is_false_for_tombstones_ttls_siblings_and_multiple_write
     assert not is_plain_value(state(VALUE, VALUE._replace(dot=dot("b", 1))))
 
 
-def test_writer_in_a_keys_clock_counts_as_idle_if_none_of_its_versions_remains() -> None:
+def test_idle_writers_returns_the_vector_clock_entries_that_have_no_stored_version() -> None:
     held = state(VALUE, also_seen=[dot("b", 1), dot("c", 4)])
     assert idle_writers(decode(held)) == (writer("b"), writer("c"))
     assert idle_writers(decode(state(VALUE))) == ()
@@ -84,6 +84,6 @@ def test_pruning_writers_from_a_vector_clock_keeps_the_values_and_the_other_cloc
     assert without_writers(encode(after), gone) == encode(after)
 
 
-def test_writer_of_an_expired_and_purged_version_is_not_pruned_from_the_clock() -> None:
+def test_vector_clock_entry_is_kept_while_the_tombstone_of_its_expired_value_remains() -> None:
     held = replace(decode(state(EXPIRING)), versions=(purged(EXPIRING),))
     assert held.versions[0].kind == Kind.PURGED and idle_writers(held) == ()
