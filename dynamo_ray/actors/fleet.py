@@ -107,7 +107,7 @@ def default_homes(info: ClusterInfo) -> dict[str, str]:
 
 
 def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
-    """Return {coordinator: machine it should run on}, or {} if the coordinator count is fixed."""
+    """Return each coordinator's assigned machine, or {} if coordinators are scaled by hand."""
     return default_homes(info) if pool_setting.is_automatic(info.config.cluster_id) else {}
 
 
@@ -260,7 +260,7 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Query `actors`; return {name: short status}. Replies omit membership data that is `known`."""
+    """Return each actor's short status by name, without the membership entries in `known`."""
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)

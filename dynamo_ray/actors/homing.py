@@ -2,11 +2,10 @@
 
 - In a cluster created with `spread`, actors are pinned to Ray node ids, which change whenever Ray
   restarts on a machine. Such an actor is created anew on the Ray node that has its disk now.
-- A coordinator that Ray restarted on another machine returns once its storage node answers again.
+- A coordinator that failed over returns to its own machine once a storage node there answers.
 - An interrupted change of the number of coordinators is finished.
 
-Of the responsive coordinators, the first by name moves all other members, and the second moves the
-first coordinator.
+The first responsive coordinator by name does this work, and is itself moved by the second.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return the pending work of coordinator `me`: actors to move, coordinators to add or stop."""
+    """Return the actor moves, starts and stops that the coordinator named `me` should do now."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []

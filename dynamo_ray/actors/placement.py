@@ -1,9 +1,9 @@
 """Placement of actors: nodes run where their data is, coordinators are spread over the machines.
 
-A storage node is pinned to the Ray label with its machine's name, so it waits for that machine and
-never starts elsewhere with an empty disk. A coordinator prefers one machine but can run on any. In
-a cluster created with `spread`, the name is on the disk (disk_names.py), and actors are pinned to
-the Ray nodes with that disk. Without labels or `spread`, Ray must run on a single machine.
+A storage node is pinned to its machine, so that it never starts elsewhere with an empty disk. A
+coordinator prefers one machine but can run on any. Machines are identified by a Ray label or, in a
+cluster created with `spread`, by a name saved on their disk (disk_names.py). With neither, Ray must
+run on a single machine.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the responsive machines that have saved their name in the data directory `folder`."""
+    """Return a `--spread` cluster's reachable machines, identified by a file in their `folder`."""
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -130,8 +130,8 @@ def spread_machines(
 ) -> list[Machine]:
     """Return the machines that can hold the data directory `folder` of a `--spread` cluster.
 
-    A machine with an unnamed disk gets a new name, which is not saved yet. `only` limits this
-    naming to the given Ray node ids. `copies` is the number of machines that a new cluster needs.
+    Machines that are new to the cluster get a name, which is not saved yet. `only` limits the new
+    machines to these Ray node ids. `copies` is the number of machines that a new cluster needs.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -145,7 +145,7 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Try to save each new machine's name on its disk. Return all machines whose name is saved."""
+    """Try to register new machines by writing their names to disk. Return all registered ones."""
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()
@@ -195,10 +195,10 @@ def _inspected(folder: str) -> list[RayNode]:
 
 
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
-    """Check the data directory `folder` on Ray nodes; cache and return {Ray node id: Disk}.
+    """Check whether the data directory `folder` is usable on Ray nodes, and cache the results.
 
-    A Disk has the disk's name and any problem in using the disk. The keys of `names` are the Ray
-    nodes to check. Each value is a name to write if the disk has none yet ("" writes nothing).
+    `names` maps the id of each Ray node to check to a machine name, which is saved there if the
+    disk has none yet ("" saves nothing). Returns each disk's saved name and problem by Ray node id.
     """
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}

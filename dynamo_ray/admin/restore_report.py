@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """Counts of backed-up keys that are new to the cluster, newer, concurrent or already known."""
+    """The key counts of a restore's dry run, by how the backup compares with the cluster."""
 
     new: int = 0
     newer_in_backup: int = 0

@@ -88,7 +88,7 @@ def weight_planner(name: str, weight: float) -> Planner:
 
 
 def balance_planner(known: Plan | None = None) -> Planner:
-    """Return a function that plans a rebalance, reusing the plan `known` if it is still valid."""
+    """Return a function that plans a rebalance. `known` is an earlier plan to reuse if valid."""
 
     def planner(ring: Ring, states: States) -> Plan:
         if known and ring.slots == known.before.slots and {*ring.members} == {*known.after.members}:
@@ -150,7 +150,10 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """Return advice to grow the smaller zones if a new node offloads only its own zone, or ""."""
+    """Return advice to add nodes to smaller zones too, or "" if the advice does not apply.
+
+    It applies if a new node would take data only from the nodes in its own zone.
+    """
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}
     if change.dead or len(zones) != 1 or {old[move.source].zone for move in change.moves} != zones:

@@ -1,11 +1,10 @@
 """Serializes a CRDT (set, dict or flag) as a header (crdt/logic/header.py) and a msgpack body.
 
-The body has one list per writer, sorted by writer id:
+Each entry of a CRDT has a unique id: (writer id, sequence number). The body has one list per
+writer, sorted by writer id. Its range bounds and sequence numbers are ascending and delta-encoded:
 
     [writer id, whether that id was in the key's vector clock,
      bounds of the ranges of sequence numbers seen, the entries' sequence numbers, the entries]
-
-Bounds and sequence numbers are ascending and delta-encoded.
 """
 
 from __future__ import annotations

@@ -142,10 +142,10 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Keep `run` from wrongly reusing an earlier run's `Command(resume=...)` value.
+        """Prevent a graph run from reusing the answer that an earlier run got to an `interrupt()`.
 
-        If another run may still use the value, it is remembered for a later conflict check. If it
-        is outdated, or no such check is possible, it is removed from `found.pending_writes`.
+        If another run may still be using that answer, `run` keeps it to detect a conflict later. An
+        answer that is outdated, or cannot be checked that way, is removed from checkpoint `found`.
         """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)

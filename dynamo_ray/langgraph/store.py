@@ -1,4 +1,4 @@
-"""LangGraph's store interface, for memory that outlives a thread."""
+"""A LangGraph store: long-term memory that an agent shares between conversations."""
 
 from __future__ import annotations
 

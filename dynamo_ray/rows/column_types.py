@@ -123,7 +123,7 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    If rows are stored as JSON, raises WrongTypeError for conflicting types that JSON would confuse.
+    With `is_json`, conflicting types raise WrongTypeError unless both survive a JSON round trip.
     """
     both = dict(old)
     for name, kind in new.items():

@@ -137,7 +137,7 @@ def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_placement_excludes_neither_ray_node_of_a_machine_if_both_are_unresponsive(
+def test_actor_may_start_on_the_old_or_the_new_ray_node_of_its_machine_if_neither_responds(
     play: Any,
 ) -> None:
     play({OLD, NEW})

@@ -112,7 +112,9 @@ def test_scan_uses_a_restarted_node_again_for_the_next_partition(
     run(scenario())
 
 
-def test_large_states_come_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
+def test_scan_splits_large_values_over_several_replies_to_stay_within_the_message_size_limit(
+    tmp_path: Path,
+) -> None:
     limits = {"value_bytes": 4096, "sibling_bytes": 8192, "batch_bytes": 8192, "frame_bytes": 16384}
     settings = settings_from({"partitions": 1, "limits": limits})
 

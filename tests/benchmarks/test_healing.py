@@ -30,7 +30,7 @@ def test_measurement_is_rejected_if_the_node_missed_too_few_writes() -> None:
         replace(HEALED, lacked=12, brought=1000).check()
 
 
-def test_round_is_rejected_if_anti_entropy_repaired_too_few_keys() -> None:
+def test_benchmark_result_is_rejected_if_anti_entropy_repaired_too_few_of_the_keys() -> None:
     with pytest.raises(SystemExit, match="something else repaired it"):
         replace(HEALED, brought=3).check()
 

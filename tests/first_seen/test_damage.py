@@ -105,7 +105,7 @@ def test_lost_log_segment_is_reported_even_by_a_coordinator_with_a_stale_cache(t
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_returns_only_after_the_checksum_of_the_extended_log_is_stored(tmp_path):
+def test_first_seen_returns_only_after_the_stored_checksum_covers_the_new_keys(tmp_path):
     async def scenario(cluster, exact):
         async def entry(key):
             await exact.first_seen([key])
@@ -149,7 +149,7 @@ def test_first_seen_adds_a_checksum_to_a_log_written_by_an_earlier_release(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_warns_of_keys_lost_in_a_restore_and_still_detects_later_damage(
+def test_first_seen_only_warns_if_a_restore_lost_keys_but_raises_for_later_data_loss(
     tmp_path, monkeypatch
 ):
     async def scenario(cluster, exact):
@@ -192,7 +192,7 @@ def test_interrupted_forget_seen_is_not_reported_as_damage(tmp_path, step):
     on_cluster(tmp_path, scenario)
 
 
-def test_forget_seen_during_calls_is_not_reported_as_damage(tmp_path):
+def test_clearing_the_seen_keys_during_first_seen_calls_causes_no_corruption_error(tmp_path):
     async def scenario(cluster, exact):
         async def work(one):
             for number in range(12):

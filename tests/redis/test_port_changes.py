@@ -122,7 +122,7 @@ def test_later_starts_keep_the_port_until_it_is_changed(tmp_path, store) -> None
         assert keep_encryption(folder, cluster_id, "/tls") and redis_port_in(folder) == port
 
 
-def test_restart_ignores_a_redis_port_left_in_ray_if_the_port_was_since_switched_off(
+def test_disabled_redis_port_stays_off_at_restart_even_if_ray_still_has_the_old_setting(
     tmp_path, store
 ) -> None:
     stored = start(tmp_path / "x", redis_port=6379)
@@ -208,7 +208,7 @@ def test_disabled_redis_port_stays_off_at_restart_even_if_the_cluster_file_was_n
     assert start(fake.folder, redis_port=port).redis_port == port == fake.port
 
 
-def test_coordinator_that_does_not_confirm_switching_off_is_reported(fake) -> None:
+def test_closing_the_redis_port_reports_a_coordinator_that_does_not_confirm_it(fake) -> None:
     port_changes.change("x", free_port())
     fake.answers = False
     [problem] = port_changes.change("x", None).problems

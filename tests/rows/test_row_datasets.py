@@ -239,7 +239,7 @@ def test_stored_column_types_are_deleted_only_when_no_row_is_left(store: Store) 
     assert is_own(COLUMNS_PREFIX + b"p:")
 
 
-def test_concurrent_write_job_does_not_erase_the_stored_column_types(store: Store) -> None:
+def test_stored_schema_survives_a_concurrent_write_of_an_empty_dataset(store: Store) -> None:
     def blocks() -> Iterator[pa.Table]:
         yield EVERY
         store.write()  # the rows still wait for their batch to fill

@@ -34,7 +34,7 @@ Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
 
 
 class ExactWriter:
-    """The base class of AsyncExactKeys. It sends and retries writes that are already validated."""
+    """Sends and retries validated writes of linearizable keys. AsyncExactKeys derives from it."""
 
     def __init__(self, prepare: Prepare, coding: Coding = BYTES) -> None:
         self._prepare = prepare

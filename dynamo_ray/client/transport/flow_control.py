@@ -184,7 +184,7 @@ class FlowControl:
             self._check_idle()
 
     def begin_burst(self) -> None:
-        """Treat the client as busy until `end_burst`, so that the next operations are batched."""
+        """Batch the client's operations until `end_burst`, instead of sending each one at once."""
         self._bursts += 1
         self.on_busy(True)
 

@@ -12,14 +12,14 @@ R = TypeVar("R")
 
 
 class BatchPolicy(NamedTuple):
-    """The rules for when a BatchQueue sends its next request.
+    """The rules for how long to hold back queued operations, so that they form larger batches.
 
-    Fewer requests make larger batches, which cost less per key, so at most `max_fresh` requests are
-    in flight. A request stops counting after `fresh_s`, so that a hung node delays no other keys.
+    Sending pauses while `max_fresh` requests are in flight. Requests older than `fresh_s` are not
+    counted, so that a hung node delays no other keys.
 
-    A caller that gets a reply often sends another operation at once. To batch these, the queue
-    waits for one new operation per answered one, if the batch size would then be in `gathered`.
-    The wait is limited to `gather_share` times the last request's duration, and to `max_gather_s`.
+    After a reply to k operations, the queue waits for k new ones, as callers often send again at
+    once. It does so only if the resulting batch size would be in the range `gathered`, and waits
+    no longer than `max_gather_s`, or than `gather_share` times the last request's duration.
     """
 
     max_in_flight: float = math.inf

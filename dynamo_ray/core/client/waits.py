@@ -1,12 +1,12 @@
-"""Decides when a client reads and watches linearizable keys, for callers that await a change.
+"""The client's state machine for waiting until a linearizable key changes.
 
     new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
                        ▲              │ no
                        └─ notified ◄─ watch the version that was read
 
 Only a read that began after a waiter's call can end its wait, so waits are linearizable. All
-waiters on a key share its reads and its watch. If reads fail, or notifications keep coming for an
-unchanged key, the reads slow down. That also serves clusters that cannot watch keys.
+waiters on a key share its reads and its watch. Reads back off if they fail, or if notifications
+keep coming for an unchanged key. On clusters that cannot watch keys, this amounts to polling.
 """
 
 from __future__ import annotations

@@ -37,15 +37,13 @@ class FastPathRequest:
 class Allowance(NamedTuple):
     """The admission control limits of a coordinator's C fast path.
 
-    `weight` and `requests` limit the bytes and the number of all clients' unanswered requests.
-    Linearizable writes have their own byte limit, `exact_weight`.
-
-    Other requests are exempt from `weight` if they are small, as defined and limited by:
-
-        small_weight    the most bytes per key in a small request
-        small_keys      the most keys in one client's small requests
-        all_small_keys  the total keys in small requests at which multi-key ones must wait
-        backlog_keys    the most keys in the queue of waiting small requests
+    weight          the most bytes in all clients' unanswered requests; small requests are exempt
+    exact_weight    the separate byte limit of linearizable writes, which never count as small
+    requests        the most unanswered requests of all clients
+    small_weight    a request counts as small up to this many bytes per key
+    small_keys      the most keys in one client's small requests
+    all_small_keys  the same for all clients together; only multi-key requests wait at this limit
+    backlog_keys    the most keys in the queue of waiting small requests
     """
 
     weight: int

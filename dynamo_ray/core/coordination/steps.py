@@ -1,8 +1,7 @@
 """Records the trace of one request at a coordinator: every message to a node, and every reply.
 
-Recording continues after the client has its answer, until no reply is outstanding. It never affects
-how the request is handled. Times are passed in as monotonic seconds, and are reported in ms since
-the request arrived.
+Recording continues until the last reply, even after the client has its answer, and never affects
+the request. Times are passed in as monotonic seconds, and reported in ms since the request arrived.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ class Ring:
 
     @cached_property
     def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The distinct tuples of N owners. `route_key(partition)` indexes a partition's tuple."""
+        """The ring's distinct replica sets. A partition's is at index `route_key(partition)`."""
         return tuple(dict.fromkeys(self._owners))
 
     def slots_of(self, node: NodeId) -> list[int]:

@@ -98,8 +98,7 @@ def _sort_key(role: str, name: str) -> tuple[bool, int, str]:
 def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
     """Yield a message for each reason why it is unsafe to stop a member now.
 
-    `statuses` maps each member's name to its status report. `moving` counts the transfers in
-    progress.
+    `statuses` maps member names to status reports. `moving` counts the transfers in progress.
     """
     down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():

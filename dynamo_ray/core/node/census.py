@@ -104,7 +104,7 @@ def scan_registers(registers: States, wall_ms: int) -> Tally:
 
 
 def _step(cost: int) -> int:
-    """Return a sampling interval, in keys, that cuts a full scan's CPU `cost` to within BUDGET."""
+    """Return n such that sampling every n-th key fits the CPU BUDGET. `cost` is for all keys."""
     step = max(1, -(-cost // BUDGET))
     while gcd(step, 2 * 3 * 5) > 1:  # deletes often have a period, such as every tenth key
         step += 1

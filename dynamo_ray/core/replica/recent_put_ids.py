@@ -41,7 +41,7 @@ class RecentPuts:
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The (newer, older) dicts from put id to version id (dot), used to recognise retries.
+        """The (newer, older) halves of the cache for detecting retries: {put id: version id}.
 
         A caller that adds to the newer dict must then call `enforce_limit`.
         """

@@ -196,7 +196,10 @@ class Replica:
         self.queue.on_persisted(position)
 
     def on_append_failed(self, appended: int = 0) -> list[Effect]:
-        """Undo all changes after log position `appended`, and request a fresh version-id space."""
+        """Roll back the changes after log position `appended`, because logging them failed.
+
+        Also requests a new incarnation id, so that the ids of the undone versions are never reused.
+        """
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
             self._on_changed(changes.partitions, changes.keys)
         self.dots.end()

@@ -1,10 +1,10 @@
 """Unique ids ("names") of the entries of a CRDT, and compact sets of these ids.
 
-An id is a writer id and a number. A client first reserves a block of numbers with an empty put,
-whose version id (dot) determines the block. A second put then stores the entries under these ids.
+An id is a writer id and a number. A client first reserves a block of ids with an empty put, whose
+unique version id determines the block. A second put then stores the entries under these ids.
 
-The second put's own dot would not do: a retried put can get two dots, and removing the entry under
-one would leave the other behind. See the rule one-name in docs/internals/invariants.md.
+One put is not enough: if retried, it can get two version ids, so an entry would exist twice, and a
+removal could miss one copy. See the rule one-name in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

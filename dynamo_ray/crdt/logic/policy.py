@@ -1,15 +1,15 @@
-"""Decides whether a CRDT update is written as a delta sibling, or merges all siblings (compacts).
+"""Decides whether a CRDT update writes only a delta, or rewrites the whole value (compaction).
 
-Both give the same contents. A delta is cheap to write, but slows later reads and puts of the key a
-little, and a key can have only `limits.siblings` siblings.
+Both give the same contents. A delta is a new sibling of the key. It is cheap to write, but slows
+later reads and puts a little, and a key can have only `limits.siblings` siblings.
 
 Concurrent compactions are safe, but each leaves a copy of the whole value. So before compacting a
 large value, a client writes a *compaction notice* and reads again. The earliest notice wins.
 
-An update of a value with a TTL is complete only when a compaction has given the whole value one
-expiry time. If another client is compacting, the writer stores a delta and waits for a compaction
-that includes it. A read may show a compaction that has reached only one node, so the writer also
-waits for its *receipt*: an empty value, written once W nodes have the result.
+A value with a TTL must expire as a whole, so each update needs a compaction. If another client is
+compacting, the writer stores a delta and waits for a compaction that includes it. As a read may
+show a compaction that has reached only one node, the writer also waits for a *receipt*: an empty
+value that the compacting client writes once W nodes have the result.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_compaction_due(reserved: Dot) -> bool:
 
 
 def should_compact(state: State) -> bool:
-    """Return whether to merge a CRDT's siblings now: if they are many, small, or have a TTL."""
+    """Return whether to merge a CRDT's siblings now: if many exist, it is cheap, or any expires."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
@@ -57,8 +57,9 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether concurrent writers of a large CRDT may share one rewrite that renews its TTL.
+    """Return whether a CRDT update may be stored as a delta first, and its TTL be renewed later.
 
+    Renewing rewrites the whole value, so for a large value one client does it for all writers.
     False near the size limit, because an oversized update must fail before anything is written.
     """
     # Other large versions are nearly always copies of the largest.
@@ -83,9 +84,9 @@ def poll_s(state: State) -> float:
 
 
 def first_notice(state: State) -> Dot | None:
-    """Return the dot of the winning claim to merge a CRDT's siblings, or None if there is none.
+    """Decide which client gets to merge a CRDT's siblings: the first to announce that it will.
 
-    Clients claim that work by writing a special sibling. The earliest unexpired claim wins.
+    Returns the version id of the earliest unexpired announcement (a special sibling), or None.
     """
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]

@@ -1,9 +1,8 @@
 """Batches and orders one client's concurrent changes of a CRDT.
 
-Changes can share a batch if they have the same *batch key*: their request options, and whether they
-need a read. Each batch key has one batch in flight at most, and keeps its changes in order. Other
-batches run concurrently, so that an addition does not depend on a read. But two changes are never
-reordered if one may remove what the other adds (rule ordered-changes).
+Changes are queued by *batch key*: their request options, and whether they must read the CRDT first.
+Each queue sends one batch at a time, in order. Queues run concurrently, so that a slow read delays
+no additions. But an addition and a removal of the same item stay in order (rule ordered-changes).
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ C = TypeVar("C", bound=Change)
 
 
 class Schedule(Generic[C]):
-    """Batches the pending changes of one shared value, combining at most `max_bytes` at a time."""
+    """Groups a client's pending changes of one CRDT into batches of at most `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -61,11 +60,11 @@ class Schedule(Generic[C]):
         return key not in self._running and bool(self._start_batch(key))
 
     def finish(self, batch_key: Hashable) -> list[list[C]]:
-        """Record that the running batch for `batch_key` ended. Return the batches to start."""
+        """Mark a batch of CRDT changes as finished, and return the batches that this unblocks."""
         return self._forget(self._running.pop(batch_key))
 
     def withdraw(self, change: C) -> list[list[C]]:
-        """Drop a change that has not started. Return the batches that start now."""
+        """Cancel a queued CRDT change, and return the batches of changes that this unblocks."""
         return self._forget({change: self._dequeue(change)})
 
     def _dequeue(self, change: C) -> int:

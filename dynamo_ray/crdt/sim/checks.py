@@ -10,7 +10,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
 
 def reads_match_model(model: Model) -> Iterable[str]:
-    """Check that each read matches an observed-remove model of the changes that it includes."""
+    """Check that each CRDT read returned the value that the reference model computes for it."""
     for call in model.calls:
         if call.is_read and call.outcome == OK:
             due = shown(call.kind, model.read_by(call.read).live)
@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Pair each successful call with the changes that the final read of its key included."""
+    """Yield (call, changes in the CRDT's final value) for each successful CRDT call."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:
@@ -60,7 +60,7 @@ CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
 def check_shared(
     history: History, calls: Sequence[SharedCall], failures: Iterable[str]
 ) -> tuple[Verdict, ...]:
-    """Return one verdict per checker of the observed-remove semantics of `calls`.
+    """Run all correctness checks on a simulation's CRDT `calls`, and return a verdict for each.
 
     A further verdict reports `failures`: the calls that failed after all faults had ended.
     """

@@ -29,7 +29,7 @@ _keys_of = lru_cache(maxsize=256)(ThreadKeys)  # each call of the checkpointer n
 
 
 class State(NamedTuple):
-    """A LangGraph thread's root record (`head`) as read, and its version (0 if absent)."""
+    """A LangGraph thread's main record, with its version for compare-and-set (0 if absent)."""
 
     head: Head
     version: int
@@ -46,7 +46,7 @@ def random_name() -> str:
 
 
 class Thread:
-    """Reads and commits the keys of a LangGraph thread. A new thread gets the lifetime `ttl_s`."""
+    """Reads and writes one LangGraph thread (conversation). `ttl_s` is its TTL if it is new."""
 
     def __init__(
         self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
@@ -70,7 +70,7 @@ class Thread:
         return Snapshot(self.connection, self.keys, head, namespace)
 
     async def reading(self, work: Callable[[State], Awaitable[T]]) -> T:
-        """Read the LangGraph thread and return `work(state)`; retry if the read goes stale."""
+        """Run `work` on a LangGraph thread's state, retrying if a concurrent write interferes."""
         attempts = Attempts(self)
         while True:
             await attempts.next()
@@ -83,10 +83,10 @@ class Thread:
         change: Callable[[Head], Head],
         values: Mapping[BlobRef, bytes] | None = None,
     ) -> State:
-        """Atomically update a LangGraph thread by applying `change` to its root record.
+        """Atomically update a LangGraph thread by compare-and-set, and return its latest state.
 
-        Stores the large `values` first, then does a compare-and-set. Returns the resulting state.
-        Only that shows whether the change was made, as a retry can conflict with its first attempt.
+        `change` edits the thread's main record; the large `values` are stored first. Callers must
+        look for their change in the result, as a retry can conflict with its own first attempt.
         """
         flushed, items = paging.flush(state.head, self.keys) if state.is_full else (state.head, {})
         head = change(flushed)
@@ -105,7 +105,7 @@ class Thread:
         return await self.collect_garbage() if items else await self.read()
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
-        """Put `items` (key to value) with a TTL longer than the thread's own, `head.ttl_s`."""
+        """Write key-value `items` of a LangGraph thread, with a TTL that outlasts the thread."""
         await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
 
     async def turn_holder(self) -> str:
@@ -192,7 +192,7 @@ class Threads:
         return Thread(self._connection, self._prefix, str(thread_id), self._ttl_s)
 
     async def after(self, last: Thread | None) -> list[Thread]:
-        """Return the next batch of threads in key order, or an empty list at the end."""
+        """List the next batch of LangGraph threads after `last`, in key order; [] at the end."""
         after = None if last is None else last.keys.head
         while keys := await self._connection.keys(
             heads_prefix(self._prefix), after, LISTED_THREADS
@@ -206,7 +206,7 @@ class Threads:
 
 
 class Attempts:
-    """Paces retries after write conflicts on a thread, and finally raises ThreadBusyError."""
+    """The back-off for retrying conflicts on a LangGraph thread. Gives up with ThreadBusyError."""
 
     WITHOUT_PAUSE = 3
 

@@ -98,7 +98,7 @@ class InlineWrites:
         self._on_answer = partial(_on_answer, on_peer)
 
     def lend(self) -> BorrowedOwner | None:
-        """Hand the Paxos state machine to the C fast path; return None if Python is needed now."""
+        """Return the state that C code needs to run Paxos writes, or None if it cannot run now."""
         owner = self._keys.owner
         if owner is None or not self._keys.may_log_directly or self._log.node.has_exact_effects:
             return None
@@ -111,9 +111,9 @@ class InlineWrites:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
-        """Resume in Python after the C fast path has run, and perform the effects it `deferred`.
+        """Finish a run of the C fast path: record its I/O, and do the work it left to Python.
 
-        `end` is the log's position after the C code's appends.
+        `deferred` is that work. `end` is the log's position after the C code's appends.
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()

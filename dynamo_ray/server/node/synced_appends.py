@@ -37,7 +37,7 @@ class BorrowedVoteLog(NamedTuple):
 
 
 class SyncedAppends:
-    """Logs and fsyncs Paxos votes in a C thread, on behalf of `writer`, which waits meanwhile."""
+    """Logs and fsyncs Paxos votes in a C thread, while the Python log `writer` is paused."""
 
     _log: DurableLog
 
@@ -63,7 +63,7 @@ class SyncedAppends:
         return frame is not None
 
     def lend(self, log: DurableLog, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Let the C fast path log Paxos votes until `take_back`, and return the state it needs.
+        """Hand the log of Paxos votes to C code until `take_back`; return the state for appending.
 
         Returns None if Python has pending work on the log, or if C code cannot append to it.
         """

@@ -267,10 +267,10 @@ class History:
         return has_forgotten
 
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
-        """Return vector clocks that cover the writes of `key` that are stored or safely removed.
+        """Return vector clocks that together cover all writes of `key` that have not been lost.
 
-        The result has the clocks of the nodes' `states`. It also has the key's clock from before
-        each garbage collection, unless a version that the collection kept has since been lost.
+        These are the writes in the nodes' `states`, and those removed by garbage collection. A
+        collection counts only if none of the versions that it kept has been lost since.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
@@ -313,9 +313,9 @@ class History:
             del self.known_at[where]
 
     def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
-        """Forget that `node` logged the writes that it lost because they were not fsynced.
+        """After `node` lost its unsynced writes, stop expecting it to hold them.
 
-        `kept` are the {key: state} maps that survived. Writes in any of them still count as logged.
+        `kept` are the {key: state} maps that survived. Writes in any of them are still expected.
         """
         for (name, key), numbers in self.known_at.items():
             if name == node:
@@ -336,9 +336,9 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that a put overwrote the right versions, given its causal context.
+        """Check that a put overwrote exactly the versions that its causal context calls for.
 
-        `minted` records the new version, and `seen` is the key's earlier state (rule put-modes).
+        `minted` describes the put, and `seen` is the key's state before it (rule put-modes).
         """
         known: set[Dot] = set()
         if minted.context is None:

@@ -70,7 +70,7 @@ def test_row_that_only_resembles_a_dynamodb_scan_is_stored_unchanged(
     assert from_text(tmp_path, text, "id").rows == rows
 
 
-def test_load_reports_converting_mongodb_extended_json_even_if_only_one_field_is_loaded(
+def test_load_of_a_single_field_strips_mongodb_type_wrappers_and_says_so(
     tmp_path: Path,
 ) -> None:
     written(

@@ -203,7 +203,7 @@ def test_exact_writes_bypass_the_event_loop_and_send_the_same_requests(setup):
     assert sent[1:5] == sent[5:]
 
 
-def test_linearizable_write_reports_the_start_time_of_another_threads_unfinished_write(setup):
+def test_linearizable_write_does_not_declare_another_threads_pending_write_finished(setup):
     one = setup.coordinator
     one.answer = lambda message: WRITTEN if message.keys == [b"second"] else None
     thread = threading.Thread(target=setup.client.exact.add, args=["first"])
@@ -219,7 +219,7 @@ def test_linearizable_write_reports_the_start_time_of_another_threads_unfinished
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_timestamps_of_linearizable_writes_catch_up_with_a_cluster_clock_that_is_ahead(
+def test_client_advances_its_linearizable_write_timestamps_if_the_cluster_clock_is_ahead(
     setup, is_refused
 ):
     later_ms = int(time.time() * 1000) + 3_600_000
@@ -289,7 +289,7 @@ def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call
 
 
 @pytest.mark.extended
-def test_late_reply_is_accepted_and_missing_reply_times_out(setup):
+def test_put_waits_for_a_slow_reply_without_resending_and_times_out_if_none_comes(setup):
     setup.coordinator.answer = lambda message: None
     threading.Timer(3 * HEDGE_S, setup.reply).start()
     assert setup.client.put("key", b"value").context == b"context"
@@ -433,7 +433,7 @@ def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
 @pytest.mark.extended
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
-def test_replies_reach_the_right_threads_while_the_event_loop_reclaims_their_connection(
+def test_each_thread_gets_its_own_replies_when_threads_compete_for_one_connection(
     setup, threads, monkeypatch
 ):
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)

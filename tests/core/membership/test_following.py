@@ -195,7 +195,7 @@ def test_no_node_is_replaced_automatically_while_w_machines_are_down():
     assert not model.placement.view.removals and "only copies" in model.waiting
 
 
-def test_nodes_are_not_replaced_if_their_whole_zone_is_down_even_if_it_gains_one_machine():
+def test_nodes_of_a_zone_that_is_entirely_down_are_not_replaced_even_if_one_new_machine_joins():
     model = Model(8, zones=4, w=3)
     del model.machines["m4"], model.machines["m8"]
     model.add("m9")
@@ -440,7 +440,7 @@ def test_at_most_three_temporary_replacement_nodes_are_tried_if_none_starts():
 
 
 @pytest.mark.parametrize("rounds", range(1, 5))
-def test_temporary_node_that_replaces_a_lost_one_is_removed_even_if_the_leader_loses_its_state(
+def test_temporary_replacement_node_is_cleaned_up_even_if_the_leader_restarts_midway(
     rounds,
 ):
     model = Model()
@@ -451,7 +451,7 @@ def test_temporary_node_that_replaces_a_lost_one_is_removed_even_if_the_leader_l
     assert model.nodes == "n1 n2 n3"
 
 
-def test_restarted_leader_finishes_adding_a_node_and_says_how_to_undo_a_leftover_drain():
+def test_restarted_leader_finishes_adding_a_node_and_advises_how_to_undrain_another():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

@@ -104,7 +104,9 @@ def test_write_is_acknowledged_after_apply_append_or_fsync_as_its_durability_req
     assert [step for step, out in steps.items() if answers(out)] == [level.answers_after]
 
 
-def test_write_with_durability_written_is_acknowledged_after_the_log_append() -> None:
+def test_write_is_acknowledged_between_log_append_and_fsync_if_durability_is_set_to_written() -> (
+    None
+):
     at = node("written")
     assert [type(effect) for effect in ask(at, mint(b"k", b"v"))] == [Persist]
     assert [type(effect) for effect in at.on_appended(1)] == [SendReply]
@@ -324,7 +326,7 @@ def test_appended_write_survives_the_failure_of_the_next_append() -> None:
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
 
 
-def test_write_after_a_failed_append_requires_a_new_incarnation() -> None:
+def test_node_is_read_only_after_a_failed_log_append_until_it_gets_a_new_writer_id() -> None:
     at = node()
     ask(at, mint(b"k", b"v"))
     at.on_append_failed()
@@ -442,7 +444,7 @@ def test_partition_is_copied_page_by_page_in_key_order() -> None:
     assert list(last.keys) == keys[-1:] and last.size > 1
 
 
-def test_page_of_a_partition_copy_ends_at_the_byte_limit_and_signals_that_keys_remain() -> None:
+def test_partition_copy_reply_stops_at_the_byte_limit_and_says_that_more_keys_remain() -> None:
     at = node("memory")
     most = Settings().limits.batch_bytes
     large = state(version(dot("b", 1), b"v" * (most // 2 + 1)))

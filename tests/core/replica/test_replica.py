@@ -137,7 +137,7 @@ def test_read_reply_is_flagged_incomplete_if_the_node_is_no_owner_or_may_have_lo
     assert not node.on_fetch("co", Fetch([b"k"], [OWNED]))[0].message.complete
 
 
-def test_node_without_an_incarnation_merges_copies_but_refuses_new_writes() -> None:
+def test_node_without_a_writer_id_accepts_replicated_writes_but_refuses_new_puts() -> None:
     node = Replica(A, SETTINGS, [{}, {}], frozenset({OWNED}))
     (reply,) = node.on_mint("co", mint(b"k", b"v"), NOW)
     assert reply.message.code == Code.NOT_READY and not node.maps[OWNED]
@@ -253,7 +253,7 @@ def test_key_that_occurs_twice_in_a_batch_is_written_twice() -> None:
 # A failed append (rule persist-first).
 
 
-def test_failed_append_undoes_changes_and_renews_the_incarnation() -> None:
+def test_failed_log_append_rolls_back_its_writes_and_their_version_ids_are_never_reused() -> None:
     node = replica()
     first = put(node, b"k", b"v1", put_id=b"1")
     node.on_mint("co", mint(b"k", b"v2", put_id=b"2"), NOW)
@@ -318,7 +318,7 @@ def test_put_retried_at_a_node_that_got_it_by_replication_creates_no_second_vers
     assert minted(other.on_mint("co", mint(b"k", b"v"), NOW)).states == [held]
 
 
-def test_retry_of_a_replaced_put_changes_nothing() -> None:
+def test_retry_of_a_put_that_was_since_overwritten_changes_nothing() -> None:
     node = replica()
     put(node, b"k", b"v1", put_id=b"1")
     held = put(node, b"k", b"v2", put_id=b"2")
@@ -433,7 +433,7 @@ def test_hint_is_not_delivered_before_it_is_persisted() -> None:
     assert len(node.on_tick(NOW, frozenset())) == 1
 
 
-def test_hint_delivery_is_bounded_and_a_large_state_goes_alone() -> None:
+def test_hinted_handoff_limits_the_batch_size_and_sends_an_oversized_value_alone() -> None:
     """Without a byte limit, 512 keys of 1 MB would exceed the frame size on every attempt."""
     node = replica(settings=Settings(partitions=2, limits=Limits(batch_bytes=1_000)))
     for number, size in enumerate((2_000, 300, 300, 300)):
@@ -454,7 +454,7 @@ def test_hints_found_by_recovery_are_loaded_if_their_copy_exists() -> None:
     assert node.hints.owners() == [B, C] and node.hints.of(b"gone") == b""
 
 
-def test_key_put_again_after_hinted_handoff_gets_a_new_writer_id() -> None:
+def test_fallback_replica_does_not_reuse_the_version_ids_of_a_key_that_it_has_handed_off() -> None:
     node = replica()
     put(node, b"k", b"v1", hint_for=B, partition=FOREIGN, put_id=b"1")
     home = put(node, b"k", b"v2", hint_for=B, partition=FOREIGN, put_id=b"2")

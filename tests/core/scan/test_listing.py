@@ -68,7 +68,7 @@ def test_current_page_of_a_listing_is_read_again_if_the_owners_change() -> None:
     ]
 
 
-def test_merged_page_ends_at_the_lowest_last_key_of_the_owners_pages() -> None:
+def test_merged_listing_stops_at_the_last_key_up_to_which_every_replica_has_listed() -> None:
     listing = ExactListing(OWNERS, b"e")
     listed, *asks = listing.on_pages(
         {A: page(b"a", b"d", last=False), B: page(b"b", b"c", last=False), C: page(b"c", b"e")}

@@ -48,7 +48,7 @@ def test_added_sibling_gives_the_same_state_as_a_merge(history: History) -> None
         assert grown is None or (grown, []) == _merge_pieces(held, delta)
 
 
-def test_shortcut_for_adding_a_sibling_declines_known_versions_and_overwrites() -> None:
+def test_fast_merge_applies_only_to_a_new_sibling_that_overwrites_nothing() -> None:
     one, two, three = (version(dot("a", n), b"%d" % n) for n in (1, 2, 3))
     alone = mint(None, dot("a", 3), CONCURRENT, body(b"3")).delta
     assert with_sibling(state(one, two), alone) == state(one, two, three)

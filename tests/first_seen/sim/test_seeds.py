@@ -51,7 +51,7 @@ def test_history_checker_allows_a_failed_first_seen_call_only_if_data_was_damage
     assert not all(one.ok for one in check_first_seen(batches, [], False))
 
 
-def test_simulator_detects_an_intact_set_that_is_reported_as_damaged(monkeypatch):
+def test_simulator_detects_a_false_corruption_error_from_first_seen(monkeypatch):
     async def refuse(*_, **__):
         raise BadRequestError(DAMAGED.text)
 

@@ -63,9 +63,7 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
-def test_redis_ttl_expires_on_time_after_a_restart_while_a_lease_lasts_longer(
-    tmp_path: Path, event
-) -> None:
+def test_node_restart_extends_a_lease_but_not_the_ttl_of_a_redis_key(tmp_path: Path, event) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()

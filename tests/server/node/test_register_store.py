@@ -355,7 +355,7 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
     run(scenario())
 
 
-def test_paxos_store_refuses_data_that_recovery_would_mistake_for_a_delta(
+def test_paxos_store_refuses_a_value_that_log_replay_would_misread_as_a_partial_update(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -370,7 +370,7 @@ def test_paxos_store_refuses_data_that_recovery_would_mistake_for_a_delta(
 # ---- whether the node has voted
 
 
-def test_paxos_store_is_reported_as_unused_until_voting_begins_even_after_a_restart(
+def test_paxos_store_counts_as_new_across_restarts_until_the_node_starts_voting(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -403,7 +403,7 @@ def _remove_disk(home: Home) -> None:
 
 
 @pytest.mark.parametrize("lose", [_remove_folder, _empty_folder, _remove_disk])
-def test_paxos_store_with_lost_votes_is_reported_as_incomplete_rather_than_unused(
+def test_paxos_store_that_lost_its_votes_reports_data_loss_instead_of_starting_as_new(
     home: Home, lose: Callable[[Home], None]
 ) -> None:
     """A partition stays doubted across restarts until its initial record is written again."""
@@ -428,7 +428,7 @@ def test_paxos_store_with_lost_votes_is_reported_as_incomplete_rather_than_unuse
     run(scenario())
 
 
-def test_deleted_file_that_marks_a_node_as_a_paxos_voter_is_recreated_at_startup(
+def test_startup_recreates_the_missing_file_that_records_that_the_node_has_voted_in_paxos(
     home: Home,
 ) -> None:
     async def scenario() -> None:
