@@ -121,7 +121,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the multi-key object (e.g. LangGraph thread) with data in `key`, or None."""
+    """Return the id of the multi-key object (e.g. LangGraph thread) owning a data key, or None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -132,10 +132,10 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether a multi-key object's main key `root` is rewritten when a data key is added.
+    """Return whether a multi-key object's growth can be detected from its main key `root` alone.
 
-    True for LangGraph's threads and store items. False for a deduplication set of `first_seen`,
-    where the main key's version only tells coordinators whether their cached copy is valid.
+    True for LangGraph's threads and store items, which rewrite that key whenever they add data.
+    False for a deduplication set (`first_seen`), where its version only validates cached copies.
     """
     return not root.startswith(ID_PREFIX)
 

@@ -61,8 +61,7 @@ async def delete(
     With --exact --if-version N, delete the key only if its version is N. With --prefix, count the
     keys that begin with TEXT, ask for confirmation, and delete them all.
 
-    A single KEY that holds a shared set, dict or flag is left unchanged (exit code 8), unless you
-    add --force.
+    Without --force, a single KEY that holds a shared set, dict or flag is kept (exit code 8).
     """
     options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version

@@ -22,8 +22,8 @@ NO_MAJORITY = "the key cannot be read or written until more owners recover"
 async def where(target: Target, key: str = KEY, exact: bool = EXACT, as_json: bool = JSON) -> None:
     """Show where KEY is stored: its partition, owners (replicas) and stand-ins (fallback nodes).
 
-    With --exact, shows the version that each owner has accepted. Exits with code 9 if any owner
-    cannot vote on the exact key, because it is unreachable or is still recovering its data.
+    With --exact, shows which version of the linearizable key each owner has accepted, and exits
+    with code 9 if any owner is unreachable or is still recovering its data.
     """
     async with connected(target) as connection:
         limit = connection.client.session.config.settings.limits.key_bytes

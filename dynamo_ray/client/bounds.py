@@ -52,7 +52,10 @@ def bounded(given: Iterable[T]) -> Iterator[T]:
 def read_distinct(
     given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], list[Any]] = list
 ) -> dict[Any, None]:
-    """Return `dict.fromkeys(given)` if it fits in memory. `checked` validates items in chunks."""
+    """Return the distinct items as dict keys. Raises BadRequestError if they cannot fit in memory.
+
+    `checked` is called to validate each chunk of items.
+    """
     if isinstance(given, _IN_MEMORY):
         return dict.fromkeys(checked(list(given)))
     if isinstance(given, range):

@@ -165,8 +165,7 @@ class Settings:
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as a dict of plain values, for JSON and the wire.
 
-        Settings that were added after the first release are included only if they differ from the
-        default, because the first release rejects unknown names.
+        The first release rejects unknown names, so newer settings are omitted if at their default.
         """
         plain = asdict(self)
         if self.limits.siblings == SIBLINGS:

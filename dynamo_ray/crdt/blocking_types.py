@@ -62,7 +62,7 @@ class _Shared(BlockingMethods):
         return f"{type(self).__name__}({self._key!r})"
 
     def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
-        """Read the contents for a notebook. `repr` must not, because loggers call it."""
+        """Fetch and show the contents in a notebook. `repr` does no I/O, as loggers call it."""
         contents = bool(self) if isinstance(self, SharedFlag) else self.read()
         printer.text(f"{self!r}: {shown(contents)}")
 
@@ -167,7 +167,7 @@ class SharedSet(_Shared, MutableSet[Any]):
         self._call("clear")
 
     def pop(self) -> NoReturn:
-        """Raise TypeError, because two programs could get the same item."""
+        """Raise TypeError. Not supported, because concurrent callers could pop the same item."""
         raise TypeError("two programs could pop the same item; claim work with exact keys instead")
 
     def __ior__(self, other: AbstractSet[Any]) -> Self:  # type: ignore[misc]
@@ -256,7 +256,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
         return self._call("pop", key, default)
 
     def popitem(self) -> NoReturn:
-        """Raise TypeError, because two programs could get the same field."""
+        """Raise TypeError. Not supported, because concurrent callers could pop the same field."""
         raise TypeError("two programs could pop the same field; claim work with exact keys instead")
 
     def clear(self) -> None:
@@ -264,7 +264,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
         self._call("clear")
 
     def set(self, field: str) -> SharedSet:
-        """Return the set in a field, to add and remove single items. This sends no request."""
+        """Return a SharedSet handle for the set stored in `field`, without sending a request."""
         return SharedSet(self._client, self._key, self._ttl_s, checked_name(field))
 
 

@@ -18,7 +18,7 @@ _serde = JsonPlusSerializer()
 
 
 def is_json(value: Any) -> bool:
-    """Return whether a value comes back from JSON as it is."""
+    """Return whether a value survives a JSON round trip unchanged."""
     if type(value) is dict:
         return all(type(name) is str and is_json(one) for name, one in value.items())
     if type(value) is list:

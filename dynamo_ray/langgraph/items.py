@@ -66,7 +66,7 @@ class Items:
         self._connection = connection
 
     async def locate(self, whole: bytes) -> bytes:
-        """Return the key under which an item is stored: `whole`, or a hashed form if too long."""
+        """Return an item's storage key: its full key `whole`, shortened by hashing if too long."""
         if len(whole) <= layout.LONGEST_KEY:
             return whole
         short = layout.shortened(whole)
@@ -119,7 +119,7 @@ class Items:
                 await self._collect_garbage(key, item.pieces)
 
     async def refresh(self, items: Iterable[Stored]) -> None:
-        """Extend the expiry of the items that have less than their full TTL left."""
+        """Renew the TTL of LangGraph store items, so that each has at least its full TTL left."""
         by_lifetime: dict[float, dict[bytes, int]] = {}
         for item in items:
             ttl_s = item.fields["ttl_s"]
@@ -151,7 +151,7 @@ class Items:
         return item
 
     async def _collect_garbage(self, key: bytes, ours: list[bytes]) -> None:
-        """Delete a large item's value chunks that are unused and that no put can still commit."""
+        """Delete a large item's leftover value chunks, except those a concurrent put may need."""
         listed = await self._connection.keys(layout.item_pieces(key))
         item = (await self.read_without_values([key])).get(key)
         # Version 0, that of a missing item, is the only one that can return.

@@ -134,7 +134,7 @@ class GraphRun:
         return is_done or driver in (None, self._driver()) or run_id == self._predecessor
 
     def has_seen(self, namespace: str, checkpoint_id: str | None) -> bool:
-        """Return whether the run read or put the checkpoint.
+        """Return whether this graph run has read or written the given checkpoint.
 
         If `checkpoint_id` is None, return whether the run read the namespace and found it empty.
         """
@@ -182,7 +182,7 @@ class GraphRun:
         return channels.only(same if checkpoint_id == parent else ())
 
     def share_lists(self, draft: CheckpointEntry, lists: list[str]) -> CheckpointEntry:
-        """Return the checkpoint `draft`, with its lists reusing chunks that its parent stored.
+        """Shrink the checkpoint `draft` by referencing list items that its parent already stored.
 
         Call this once per checkpoint, not per attempt to commit it: a write of an earlier attempt
         may arrive late, so all attempts must write the same bytes to a key.
@@ -209,10 +209,10 @@ class GraphRun:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Make this run's later writes fail with ThreadMovedOnError.
+        """Record a conflict, so that this graph run's later writes raise ThreadMovedOnError.
 
-        If the reason is that a run in another process resumed the same interrupt first, the writes
-        fail only if that run is still alive.
+        If the conflict is with a run in another process that resumed the same LangGraph interrupt,
+        the writes fail only if that run is still alive.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -316,7 +316,7 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Start or stop the heartbeat that shows that this run is still using a resume value."""
+        """Start or stop the heartbeat that tells other runs that this one resumes an interrupt."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -362,9 +362,10 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, clearing the first checkpoint's `is_unordered` flag if it sorts last.
+        """Return the pending writes `drafts`, noting whether the first one is in history order.
 
-        Imported and overwritten checkpoints have that flag, as they may belong earlier in history.
+        An imported or overwritten checkpoint may be older than the stored ones, so it starts out
+        flagged `is_unordered`. The flag is cleared here if it turns out to be the newest.
         """
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
@@ -401,10 +402,10 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether the pending writes `drafts` are safe despite other writers' changes.
+        """Return whether the writes `drafts` may commit although another writer changed the thread.
 
-        Three kinds are safe: a task's writes, a deliberate fork from an older checkpoint, and an
-        overwrite of a checkpoint that no other caller has overwritten meanwhile.
+        Three kinds cannot conflict: a task's writes, a deliberate fork from an older checkpoint,
+        and an overwrite of a checkpoint that no other caller has overwritten meanwhile.
         """
         for entry in drafts:
             if isinstance(entry, CheckpointEntry):

@@ -1,6 +1,6 @@
 """Runs the commands of one Redis connection, and produces their replies in order.
 
-Consecutive commands that use keys run as one batch, called a window. Other commands wait for it.
+Consecutive commands on keys run as one batch (a "window"). Any other command runs after that batch.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class Pipeline:
         return bool(self.problem or self._next or self.parser.held_bytes)
 
     def next_command(self) -> Words | None:
-        """Return the next command, [] for "call again", or None on incomplete or invalid input."""
+        """Parse the Redis client's next command. Return None if the input is incomplete or invalid.
+
+        An empty list means that there is no command yet, and the caller should call again.
+        """
         words, self._next = self._next, None
         if words is None and self.problem is None:
             try:
@@ -117,7 +120,7 @@ class Pipeline:
         return True
 
     def end_quick_write(self, replies: list[Reply]) -> None:
-        """Send the reply to the command of `begin_quick_write`, and go on with later input."""
+        """Send the reply to a fast-path write, and continue with the client's next commands."""
         self._on_replies([constant(replies[0])], replies)
 
     def _affordable(self, reply: Reply) -> Reply:

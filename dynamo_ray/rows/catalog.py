@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Look up the column types for reading the rows under `prefix`; return (types, key prefixes).
+    """Return the saved column types of the rows under `prefix`, and their datasets' key prefixes.
 
-    The result also covers datasets written with a longer or shorter prefix. These may be unrelated,
-    so they count only if they have all the columns named in `key`.
+    A dataset written under a longer or shorter prefix may overlap these rows. To exclude unrelated
+    datasets, its types are used only if it has all the key columns, which `key` names.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -26,9 +26,8 @@ def ask(
 ) -> int:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The request expires after `timeout_s`, and the peer then ignores it. This member waits another
-    `straggler_s` seconds before it reports a Failure, in case a reply is still in transit.
-    Returns the call's id, or 0 if the request was not sent.
+    The peer ignores the request after `timeout_s`. The Failure is reported `straggler_s` later, in
+    case a reply is still in transit. Returns the call's id, or 0 if the request was not sent.
     """
     if peer is None or peer.connection is None:
         if peer is not None:

@@ -1,9 +1,7 @@
-"""Runs one simulation: a fault phase, a recovery phase, and then the checkers.
+"""Runs one deterministic, seeded simulation: a fault phase, a recovery phase, then the checkers.
 
 In the fault phase, clients run their workloads while faults are injected. In the recovery
 phase, all faults are undone, the cluster settles, and every key is read with R = N.
-
-The same seed always produces exactly the same run.
 """
 
 from __future__ import annotations
@@ -287,9 +285,8 @@ def run_seed(
 ) -> Result:
     """Run the simulation for one seed, and return the result.
 
-    `plan` (the run's parameters) and `schedule` (its faults) are derived from the seed unless
-    given. `changes` overrides fields of the plan. If `ladder` is True, a failed run is repeated to
-    draw a sequence diagram of its messages.
+    The seed determines `plan` (the parameters) and `schedule` (the faults) unless given. `changes`
+    overrides the plan's fields. With `ladder`, a failed run is repeated to draw a sequence diagram.
     """
     schedule = changes.pop("tape", schedule)  # its name in earlier releases
     changes = {OLD_FIELDS.get(name, name): value for name, value in changes.items()}
@@ -309,7 +306,7 @@ def run_shared_seed(seed: int, **changes: Any) -> Result:
 
 
 def run_first_seen_seed(seed: int, **changes: Any) -> Result:
-    """Simulate one seed with deduplicating (`first_seen`) clients. `changes` alters the plan."""
+    """Simulate one seed with clients that deduplicate keys. `changes` overrides run parameters."""
     return run_seed(seed, PLANS["first_seen"](World(seed)), **changes)
 
 

@@ -50,7 +50,7 @@ def add_checksum(content: bytes) -> bytes:
 def strip_checksum(stored: bytes, name: str = "the file") -> bytes:
     """Verify the checksum at the start of a file's bytes, and return the content that follows it.
 
-    Raises DamagedFileError if the checksum does not match. `name` is the file's name for the error.
+    Raises DamagedFileError, naming the file `name`, if the checksum does not match.
     """
     content = stored[DIGEST_BYTES:]
     if add_checksum(content) != stored:

@@ -63,10 +63,10 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 
 
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
-    """Write the file ENDED, which tells an exited node's next startup that its log was fsynced.
+    """Record in the file ENDED that an exited node's log was fsynced, so a restart can trust it.
 
-    `synced` is the result of `sync_log`. `earlier` is the hex incarnation id of the node's previous
-    run, whose log may be torn and is never marked. The caller must lock the directory.
+    `synced` is the result of `sync_log`. `earlier` is the hex incarnation id of the run before the
+    one that exited. The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.
@@ -104,11 +104,10 @@ def has_voted(disk: Disk) -> bool:
 
 
 def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
-    """Create the marker file EARLIER if the node may have to work with releases before 0.3.
+    """Create the marker file EARLIER, if needed, to keep the data readable by releases before 0.3.
 
-    While the marker exists, the node writes only data that those releases can read. `is_founder`
-    says whether the node is one of the cluster's first nodes. Call this before opening the store.
-    Raises WriteFailedError if not even an empty file can be created.
+    `is_founder` says whether the node is one of the cluster's first nodes. Call this before opening
+    the store. Raises WriteFailedError if not even an empty file can be created.
     """
     # Either an old release used the directory last, or a new node joins nodes that may run one.
     is_used = disk.exists(identities.PATH)

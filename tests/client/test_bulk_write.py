@@ -161,7 +161,7 @@ class Full(Filling):
 
 
 @pytest.mark.parametrize("kind", [Filling, Full, FullAndStrict])
-def test_bulk_write_without_progress_stops_with_resume_position(
+def test_stalled_bulk_write_gives_up_and_reports_where_to_resume(
     monkeypatch: pytest.MonkeyPatch, kind: type[Filling]
 ) -> None:
     monkeypatch.setattr(bulk_write, "RETRY_FOR_S", 0.3)
@@ -209,7 +209,7 @@ def test_items_refused_by_full_cluster_do_not_block_others(
     assert tries.count(1) > len(new) // 2 and max(tries) > 1
 
 
-def test_failure_found_before_sending_is_reported_with_key() -> None:
+def test_bulk_write_reports_an_invalid_item_by_key_and_writes_the_others() -> None:
     tally = write_items(Recording(), Failure(b"k", ValueTooLargeError(1, 2)), Item(b"other", b"v"))
     assert (tally.objects, tally.refused, list(tally.failures)) == (1, 1, [b"k"])
 

@@ -252,7 +252,9 @@ def test_calls_in_progress_end_soon_after_close(site: Site) -> None:
     check_closing(attempt)
 
 
-def test_client_calls_in_trace_function_are_refused(site: Site) -> None:
+def test_calling_a_blocking_client_from_its_trace_callback_raises_instead_of_deadlocking(
+    site: Site,
+) -> None:
     """A trace function runs in the client's own thread, so a blocking call would deadlock."""
     if site.state != "answers":
         return

@@ -162,7 +162,9 @@ async def test_error_explains_swapped_value_and_context_arguments(client, raw, k
 
 
 @with_both_clients("exact")
-async def test_values_from_linearizable_waits_and_condition_errors_are_decoded(exact, raw, key):
+async def test_codec_decodes_the_value_returned_by_wait_or_by_a_failed_conditional_put(
+    exact, raw, key
+):
     await exact.put(key, ["first"])
     assert (await exact.wait(key, after=0)).value == ["first"]
     with pytest.raises(ConditionFailedError) as caught:
@@ -290,7 +292,7 @@ def test_union_of_lists_of_arrays_has_each_array_once():
     assert [one.tolist() for one in union] == [[0, 0], [1, 1]]
 
 
-def test_union_resolver_distinguishes_nested_1_from_true_and_merges_equal_dataclasses():
+def test_union_of_siblings_deduplicates_equal_dataclasses_but_treats_1_and_true_as_distinct():
     record = make_dataclass("Record", ["scores"])
     lists = [[(one,), record(numpy.array([numpy.nan, 1]))] for one in (1, True)]
     union = dynamo_ray.union_of_sets([dynamo_ray.Sibling(one, 0) for one in lists])

@@ -239,7 +239,9 @@ def test_batch_put_respects_batch_size_limit_of_cluster() -> None:
 
 
 @pytest.mark.parametrize("after", [BUSY, Refused(Code.UNAVAILABLE, "nobody")])
-def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refused) -> None:
+def test_update_reports_maybe_applied_if_its_write_has_unknown_outcome_and_all_retries_fail(
+    after: Refused,
+) -> None:
     async def scenario() -> None:
         for answers, error in (
             ([UNKNOWN, *[after] * UPDATE_TRIES], OperationTimeoutError),

@@ -221,7 +221,7 @@ def test_arrow_schema_that_inflates_by_reusing_one_long_column_name_is_refused()
         decode(data)
 
 
-def test_code_of_extension_type_is_not_run() -> None:
+def test_arrow_extension_type_is_refused_without_running_its_deserializer() -> None:
     calls = []
 
     class Counted(pa.ExtensionType):

@@ -53,7 +53,9 @@ def test_call_from_a_background_thread_of_a_task_warns_unless_it_has_a_call_id(c
 
 
 @pytest.mark.slow
-def test_dataset_loses_no_row_if_a_worker_dies_after_adding_its_key(cluster, tmp_path):
+def test_dataset_deduplication_loses_no_row_if_a_worker_dies_after_marking_it_as_seen(
+    cluster, tmp_path
+):
     pytest.importorskip("pandas", reason="the extra `data` is not installed")
     import ray.data
 
@@ -175,7 +177,9 @@ def test_deduplicated_dataset_has_the_same_keys_each_time_it_is_executed(cluster
 
 
 @pytest.mark.slow
-def test_two_jobs_get_disjoint_keys_and_a_repeated_call_id_gets_the_same_keys(cluster, data):
+def test_deduplication_drops_rows_seen_by_an_earlier_call_unless_it_has_the_same_call_id(
+    cluster, data
+):
     def job(call_id, count, blocks=1):
         pages = data.from_items([{"url": n} for n in range(count)], override_num_blocks=blocks)
         return dynamo_ray.drop_seen(pages, cluster.name, column="url", name="jobs", call_id=call_id)
@@ -186,7 +190,7 @@ def test_two_jobs_get_disjoint_keys_and_a_repeated_call_id_gets_the_same_keys(cl
 
 
 @pytest.mark.slow
-def test_drop_seen_refuses_unusable_keys_before_it_adds_any(cluster, data):
+def test_dataset_deduplication_refuses_null_or_missing_keys_and_marks_none_as_seen(cluster, data):
     pages = data.from_items([{"url": "/a"}, {"url": None}])
     with pytest.raises(dynamo_ray.BadRequestError, match="no column 'link'; it has url"):
         dynamo_ray.drop_seen(pages, cluster.name, column="link")
@@ -199,7 +203,7 @@ def test_drop_seen_refuses_unusable_keys_before_it_adds_any(cluster, data):
 
 @pytest.mark.slow
 @pytest.mark.timeout(330)
-def test_drop_seen_keeps_the_rows_of_a_block_that_ray_data_rebuilds(data, tmp_path):
+def test_dataset_deduplication_loses_no_rows_when_ray_recomputes_a_lost_block(data, tmp_path):
     # Without this file, Ray's head asks for a cloud's metadata.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
     env = {name: text for name, text in os.environ.items() if not name.startswith("RAY_A")}

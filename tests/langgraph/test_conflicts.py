@@ -266,7 +266,7 @@ def test_task_writes_are_stored_after_their_checkpoint_so_a_failed_run_leaves_no
     assert b"orphan" not in all_stored_bytes(saver)
 
 
-def test_thread_lock_taken_in_a_generator_is_still_held_after_resuming_in_another_context(saver):
+def test_langgraph_thread_lock_works_in_a_generator_resumed_in_another_contextvars_context(saver):
     def body():
         with saver.turn("t"):
             yield "started"

@@ -113,7 +113,7 @@ def test_next_use_of_a_thread_waits_for_the_pending_writes_of_a_cancelled_run(
     compare(program)
 
 
-def test_read_between_two_writes_of_a_cancelled_run_waits_for_the_rest(
+def test_read_waits_until_a_cancelled_run_has_finished_all_its_pending_writes(
     in_virtual_time, monkeypatch
 ):
     monkeypatch.setattr("dynamo_ray.langgraph.activity.GAP_S", 0.2)
@@ -402,7 +402,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
-def test_graph_invoked_from_a_thread_pool_conflicts_with_its_parent_without_copy_context(saver):
+def test_nested_graph_in_a_thread_pool_raises_a_conflict_unless_contextvars_are_copied(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:
@@ -514,7 +514,7 @@ async def fork(saver, old):
 
 
 @pytest.mark.parametrize(("write", "is_old"), [(add_a_note, False), (rate, False), (fork, True)])
-def test_harmless_write_to_a_checkpoint_succeeds_after_another_run_advanced_the_thread(
+def test_annotating_or_forking_a_checkpoint_succeeds_after_another_run_added_newer_ones(
     compare, write, is_old
 ):
     async def program(saver):
@@ -535,7 +535,7 @@ def test_harmless_write_to_a_checkpoint_succeeds_after_another_run_advanced_the_
     ("between", "allowed", "refused"),
     [(fork, add_a_note, fork), (fork, rate, fork), (rate, None, rate)],
 )
-def test_direct_put_that_would_hide_another_writers_checkpoint_is_refused(
+def test_put_outside_a_graph_run_is_refused_if_it_would_supersede_a_concurrent_checkpoint(
     in_virtual_time, between, allowed, refused
 ):
     async def scenario(saver):

@@ -99,7 +99,7 @@ async def ids(saver, thread_id="t"):
 
 
 @pytest.mark.extended
-def test_parent_is_never_later_than_its_child_whatever_the_clocks_said(in_virtual_time):
+def test_history_orders_checkpoints_by_ancestry_even_if_their_ids_sort_differently(in_virtual_time):
     async def scenario(saver):
         for order in itertools.permutations([("9", None), ("7", "9"), ("5", "7"), ("6", "5")]):
             for name, parent in order:

@@ -227,7 +227,9 @@ def test_get_that_overtakes_a_put_stays_on_the_fast_path(
     assert on_both_paths(clock, scenario).begun == 2
 
 
-def test_replica_that_lacks_an_old_write_is_repaired_at_once(clock: Clock) -> None:
+def test_read_repairs_a_replica_at_once_if_the_missing_write_is_too_old_to_be_in_flight(
+    clock: Clock,
+) -> None:
     def scenario(cluster: Cluster) -> None:
         overtake(cluster)
         clock.wall_ms += RECENT_MS

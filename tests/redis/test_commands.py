@@ -163,7 +163,7 @@ def test_each_protocol_version_has_its_own_encoding(tmp_path):
     run(scenario())
 
 
-def test_commands_still_run_while_client_reply_off_or_skip_suppresses_their_replies(tmp_path):
+def test_commands_still_run_while_the_client_has_turned_replies_off(tmp_path):
     lines = ["CLIENT REPLY SKIP", "INCR a", "INCR a", "CLIENT REPLY OFF", "CLIENT REPLY SKIP"]
     lines += ["INCR a", "INCR a", "CLIENT REPLY ON", "GET a", "QUIT", "INCR a"]
 
@@ -216,7 +216,7 @@ def test_fast_path_accepts_only_input_made_of_complete_get_commands():
     assert not any(map(keys_of_gets, odd + cut))
 
 
-def test_get_fast_path_is_not_used_in_a_transaction_a_skipped_reply_or_a_partial_command(tmp_path):
+def test_get_skips_the_fast_path_in_a_transaction_with_replies_off_or_after_partial_input(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, get = await cluster.redis(), request("GET", "a")

@@ -13,7 +13,7 @@ from tests.support.loopback import Loopback, run, until
 REPLACED, DELETED = merge(replaced_by(SECOND), FIRST), merge(replaced_by(SECOND, None), FIRST)
 
 
-def test_overwritten_put_that_a_retry_applied_twice_never_reappears_in_a_read(
+def test_duplicate_of_a_retried_put_does_not_reappear_after_an_overwrite_or_delete(
     tmp_path: Path,
 ) -> None:
 

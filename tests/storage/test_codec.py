@@ -120,7 +120,7 @@ def test_empty_state_and_missing_state_stay_distinct() -> None:
         assert decode_batch(encode_batch(records)) == records
 
 
-def test_slice_of_columns_equals_columns_of_the_record_slice() -> None:
+def test_slicing_records_before_or_after_conversion_to_columns_gives_the_same_result() -> None:
     records = [Record(n, b"%d" % n, None, b"") for n in range(10)]
     assert slice_rows(columns_of(records), 3, 7) == columns_of(records[3:7])
     assert columns_of([]) == Columns((), (), (), ())

@@ -92,7 +92,7 @@ def test_peer_and_client_keys_of_every_secret_are_accepted() -> None:
     assert valid_keys[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))
 
 
-def test_a_key_does_not_show_in_a_repr() -> None:
+def test_repr_of_credentials_hides_the_secret_key() -> None:
     credentials = peer_credentials(b"s" * 32)
     assert repr(credentials.key) not in repr(credentials)
     assert PEER in repr(credentials)

@@ -1,9 +1,8 @@
 """Starts a local Ray cluster that exits with this process (`start_here`) or outlives it (`launch`).
 
-Each such Ray cluster gets its own temporary directory and ports, and is shut down by pid, so other
-Ray clusters on the machine are unaffected. It listens only on loopback, so other machines cannot
-reach it and it survives a change of the machine's IP address. It sends nothing to other machines
-(offline_ray.py).
+It has its own temporary directory and ports, and is shut down by pid, so other Ray clusters are
+unaffected. It listens only on loopback, so it survives a change of the machine's IP address. Other
+machines cannot reach it, and it sends nothing to them (offline_ray.py).
 """
 
 from __future__ import annotations
@@ -126,8 +125,7 @@ def _loopback_only() -> Iterator[None]:
 def reachable(address: str) -> str:
     """Return a Ray address in a form that also works if Ray listens only on loopback.
 
-    On Linux, `127.0.0.1:PORT` and `localhost:PORT` become `[::ffff:127.0.0.1]:PORT`. Other
-    addresses are unchanged.
+    The only change is on Linux: the hosts `127.0.0.1` and `localhost` become `[::ffff:127.0.0.1]`.
     """
     # Ray replaces a plain 127.0.0.1 with the machine's external address, but not the IPv6 form.
     host, _, port = address.rpartition(":")

@@ -121,10 +121,10 @@ class DirectCalls:
     def write(
         self, row: Row, options: BatchOptions, resume: Resume | None = None
     ) -> Written | None:
-        """Send the put or delete `row` from this thread. Return its result, or None if not sent.
+        """Send a put or delete (`row`) from this thread. Return its result, or None if not sent.
 
-        If this thread cannot finish the write, the background event loop awaits `resume(future of
-        the write)`, which must return the key's new causal context.
+        If the background event loop has to take over the write, it passes the write's future to the
+        async callback `resume`, which must return the key's new causal context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))

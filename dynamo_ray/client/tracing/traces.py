@@ -31,14 +31,14 @@ class Step:
     - `node`, `keys`: the node's name, and the number of keys in the message.
     - `from_ms`, `until_ms`: when it was sent and answered, from the start of the request.
     - `asks`: the message type: "mint" (create a version), "merge" (store a copy of it), "fetch",
-      "repair", or "operate" (on exact keys).
-    - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
+      "repair", or "operate" (on linearizable keys).
+    - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (for "operate") or
       "sent" (repairs get no reply). Failure is "refused", "lost" (the connection broke),
       "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).
-      A fetch of exact keys can also end as "unneeded" (a majority had replied) or "deferred".
+      A linearizable fetch can also end as "unneeded" (a majority had replied) or "deferred".
     - `why`: the reason for a failure.
-    - `hint_for`: if the node stored a write as a stand-in, the owner for which it keeps the copy.
-    - `stands_in`: True if the node answered a read as a stand-in.
+    - `hint_for`: if the node stored a hinted write, the owner for which it keeps the copy.
+    - `stands_in`: True if the node answered a read in place of an owner.
     - `found`: how many of the requested keys the node has.
     - `behind`: for how many of the requested keys the node lacks the latest version.
     """

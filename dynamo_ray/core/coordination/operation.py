@@ -21,9 +21,8 @@ from dynamo_ray.core.messages.unions import DataRequest
 class NodeCall(NamedTuple):
     """A request that a coordinator sent to a node.
 
-    `send` is the message as originally addressed, and `part` is what was actually sent. They differ
-    if a ring change redirected the message or split it across several nodes. In the latter case,
-    `combined` collects the replies of all those nodes.
+    `send` is the original message, and `part` is what this node was sent. They differ if a ring
+    change redirected the message or split it. After a split, `combined` collects all the replies.
     """
 
     send: Send[DataRequest]

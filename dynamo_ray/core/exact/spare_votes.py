@@ -1,8 +1,8 @@
-"""With N = 1, keeps a spare copy of a moved partition's Paxos state until its owner can vote.
+"""Keeps a backup of a partition's Paxos state while it moves between nodes, if N = 1.
 
 With one replica, an acceptor has no peers to recover from. If the source or the target is lost as a
 transfer completes, the other has the only copy. So the node that does not own the partition
-afterwards keeps its copy for a recovering acceptor to fetch (acceptor_recovery.py).
+afterwards keeps its copy until the owner can vote in Paxos (see acceptor_recovery.py).
 """
 
 from __future__ import annotations

@@ -411,7 +411,7 @@ class _Round:
         return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
-        """Return a running node to replace `lost`. If none exists, try to add one; return None."""
+        """Return a spare node to replace `lost`, or else try to start one and return None."""
         seen, ring = self._seen, self._seen.placement.ring
         temporary = [one for one in self._emptying() if seen.stays(one.machine)]
         spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))
@@ -454,8 +454,8 @@ class _Round:
         """Prepare the replacement of node `old`. Return the reason to wait, or "" if ready.
 
         If `old` has come back, its data is first moved to the new node, because `old` may have the
-        only copy of some writes. The decision to replace it (`ending`) cannot be cancelled, because
-        a former leader among the coordinators may still publish that decision.
+        only copy of some writes. It is replaced even then, because the coordinator that made the
+        decision (`ending`) may still announce it after losing its leadership.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

@@ -329,9 +329,9 @@ class Node:
         return fast_record(queue.next, changes)
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Finish the batch of requests `done`, which C code applied, once `record` is logged.
+        """Return the encoded replies to a batch of requests, now that its writes are logged.
 
-        Return the encoded replies to those requests, which may now be sent.
+        `done` is the batch, which C code applied. Its log record, `record`, is marked as appended.
         """
         assert not self._answers_after_fsync and record.position > self._appended
         self._is_quiet = False
@@ -417,7 +417,7 @@ class Node:
 
     @property
     def has_exact_effects(self) -> bool:
-        """Whether Paxos messages or log writes are queued, which C code must not overtake."""
+        """Whether Paxos messages or log writes are queued. If so, the C fast path must wait."""
         return bool(self._exact_out)
 
     def on_exact_effects(self, effects: Sequence[Effect]) -> list[NodeEffect]:

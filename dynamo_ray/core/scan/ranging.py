@@ -1,8 +1,7 @@
 """Lists one page of the keys with a prefix, by sending one request to every node.
 
-A key that exists throughout the listing appears exactly once, provided that a read quorum of its
-owners replies and none of those may have lost data. A key that is written or deleted meanwhile may
-or may not appear.
+A key that exists throughout the listing appears exactly once, provided that a read quorum of owners
+with complete data replies. A key that is written or deleted meanwhile may or may not appear.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class PrefixListing:
         return [self._end()]
 
     def without_expired(self, page: KeyPage, reply: ExactDone | Refused) -> KeyPage:
-        """Remove expired keys from a listing. `reply` is a read of the keys that seemed expired."""
+        """Remove expired keys from a page of listed keys, after a read (`reply`) rechecked them."""
         failed, absent = page.expired, set(page.expired)
         if isinstance(reply, ExactDone):
             failed = [page.expired[failure.index] for failure in reply.failures]
@@ -139,10 +138,10 @@ class PrefixListing:
         return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Remove from the listing `held` deleted keys that only stale replicas still report.
+        """Drop deleted keys from the listing `held`, even if stale replicas still report them.
 
         A key counts as deleted if `node`'s reply (`page`) lacks it, and `node` has
-        garbage-collected tombstones up to a higher ballot than the key's.
+        garbage-collected tombstones up to a higher Paxos ballot than the key's.
         """
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)

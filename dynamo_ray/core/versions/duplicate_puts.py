@@ -126,9 +126,10 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def visible_state(state: bytes, now_ms: int) -> bytes:
-    """Return `state` for a read, with the values that a client must not see replaced by hashes.
+    """Return a key's `state` with the values that readers must not see replaced by their hashes.
 
-    Those are values expired at wall time `now_ms`, and duplicates of an overwritten put.
+    A value is hidden if it has expired at wall time `now_ms`, or if a retry stored it twice and the
+    other copy has since been overwritten.
     """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
@@ -142,10 +143,10 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Clean up the deduplication markers in a key's state after a merge, and return the state.
+    """Prune the records of retried puts from a key's merged state, and return the state.
 
-    A marker is a clock entry for a put that may have been applied twice. Old markers beyond a limit
-    are dropped. If the markers would hide every version from reads, the versions are made visible.
+    These records are clock entries that let reads hide a put's duplicate. Old ones beyond a limit
+    are dropped. If the records would hide all of the key's versions, the versions are made visible.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

@@ -76,7 +76,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`, with ids derived from the version id `reserved`."""
+    """Return a CRDT delta that adds `entries`. The unique dot `reserved` determines their ids."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -1,4 +1,4 @@
-"""The commands that add to a number."""
+"""The Redis commands INCR, INCRBY, INCRBYFLOAT, DECR and DECRBY."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class LocalConnection:
         return self._inline if self._fast_path.admit_callers(loop, self._inline) else None
 
     def reclaim(self) -> None:
-        """Do nothing. Unlike a TCP connection, this has no socket to take back from a thread."""
+        """Do nothing. Exists only to match the interface of a TCP connection."""
 
     # ---- called by the inline server and the client's fast path
 

@@ -131,7 +131,7 @@ class CoordinatorFastPath:
         return self._compiled.stats()
 
     def exact_outcomes(self) -> list[tuple[int, int, int]]:
-        """Return (kind, outcome, count) for the exact writes that the fast path has answered."""
+        """Return (operation type, outcome, count) for the linearizable writes served in C."""
         return self._compiled.exact_outcomes()
 
     def submit(
@@ -219,7 +219,7 @@ class CoordinatorFastPath:
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
         """Count the requests that the C fast path served, and resume unfinished ones in Python.
 
-        `by_kind` holds four tuples of counters: for gets, puts, exact gets and exact writes.
+        `by_kind` holds the counters of gets, puts, linearizable gets and linearizable writes.
         """
         gets, puts, exact, writes = map(InlineTotals._make, by_kind)
         self._server.coordinator.on_inline_ended(gets, puts, exact)
@@ -251,7 +251,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Unblock the C fast path's queue: while C is idle, pass its queued requests to Python."""
+        """Pass requests to Python if they are stuck in the queue of an idle C fast path."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):

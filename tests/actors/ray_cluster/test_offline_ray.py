@@ -243,7 +243,7 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
     assert output_of(program, tmp_path, "start", "a", "--ray-address", "local").endswith("launched")
 
 
-def test_cluster_on_an_external_ray_refuses_local_as_its_ray_address() -> None:
+def test_ray_address_local_is_refused_for_a_cluster_that_runs_on_an_external_ray() -> None:
     site = SimpleNamespace(data_dir=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
     _check_same_place(replace(profile, ray={"started_here": True}), site)
@@ -251,7 +251,7 @@ def test_cluster_on_an_external_ray_refuses_local_as_its_ray_address() -> None:
         _check_same_place(profile, site)
 
 
-def test_program_owns_the_ray_that_it_starts_when_ray_address_is_set_to_local(
+def test_ray_address_local_starts_a_ray_instance_owned_by_the_calling_program(
     tmp_path: Path,
 ) -> None:
     program = (

@@ -88,7 +88,7 @@ def failing(code: Code, times: int, clock: int = 0) -> Callable[[ClientExact], A
     return answer
 
 
-def test_concurrent_additions_share_requests_with_distinct_ids() -> None:
+def test_concurrent_increments_are_batched_and_each_has_its_own_operation_id() -> None:
     owned = RegisterSession()
 
     async def scenario(exact: AsyncExactKeys) -> None:
@@ -247,7 +247,7 @@ def test_batch_reports_outcome_of_each_key() -> None:
     run_scenario(owned, scenario)
 
 
-def test_write_whose_result_was_too_long_to_send_may_have_been_applied() -> None:
+def test_write_reports_an_unknown_outcome_if_its_reply_is_too_large_to_send() -> None:
     owned = RegisterSession(failing(Code.TOO_LONG, 1))
 
     async def scenario(exact: AsyncExactKeys) -> None:

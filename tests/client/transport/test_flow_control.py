@@ -64,7 +64,9 @@ class Slow:
 
 
 @pytest.mark.parametrize("most", [1 << 30, 300_000])
-def test_backlog_that_outlasts_the_default_timeout_is_processed_without_errors(most: int) -> None:
+def test_queued_puts_all_succeed_even_if_they_wait_longer_than_the_default_timeout(
+    most: int,
+) -> None:
 
     async def scenario() -> None:
         session = Slow(pace=10e6, most=most)
@@ -251,7 +253,7 @@ def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | Non
     run(scenario())
 
 
-def test_batch_call_continues_while_replies_arrive() -> None:
+def test_batch_call_may_exceed_the_default_timeout_while_it_makes_progress() -> None:
     """A batch call may outlast the default timeout, but not an explicit one."""
 
     async def scenario() -> None:

@@ -83,7 +83,7 @@ def test_put_is_retried_only_once_if_coordinators_are_overloaded() -> None:
         assert attempts.on_reply(BUSY) == [Answered(BUSY)]
 
 
-def test_possibly_applied_put_is_retried_at_overloaded_coordinators() -> None:
+def test_put_with_unknown_outcome_keeps_retrying_while_coordinators_are_overloaded() -> None:
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_client_has_the_id_of_a_successful_put_recorded_so_a_pending_retry_adds_no_duplicate(
+def test_successful_put_is_resent_for_deduplication_if_a_retry_is_still_in_flight(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -186,7 +186,7 @@ def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refus
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_slow_put_returns_on_success_if_it_was_sent_only_once_or_the_reply_is_to_its_retry(
+def test_slow_put_returns_on_its_first_success_if_no_retry_is_still_in_flight(
     pool, request_
 ) -> None:
     attempts = Attempts(PUT, pool)
@@ -500,7 +500,9 @@ def test_client_waits_for_a_retry_in_flight_before_reporting_a_failed_conditiona
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_rejected_conditional_write_has_an_unknown_outcome_if_its_retry_is_never_answered() -> None:
+def test_conditional_write_has_unknown_outcome_if_one_attempt_is_rejected_and_one_times_out() -> (
+    None
+):
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")
@@ -537,7 +539,7 @@ def test_unavailable_linearizable_key_is_retried_at_another_coordinator() -> Non
     assert attempts.on_reply(WRITTEN, EXACT) == [Answered(both)]
 
 
-def test_merged_replies_for_linearizable_keys_keep_the_later_timestamp() -> None:
+def test_retried_linearizable_request_returns_the_latest_server_time_of_its_attempts() -> None:
     """With the earlier clock, the client's next operation ids might be refused as too old."""
     away = ExactDone([0], [0], [None], [0], 7, (Failure(0, Code.UNAVAILABLE, 2, 1),))
     for clock, latest in ((5, 7), (9, 9)):

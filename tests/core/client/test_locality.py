@@ -81,7 +81,7 @@ def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
     assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
-def test_client_ignores_locality_if_coordinators_share_one_machine_or_a_machine_is_unknown():
+def test_client_uses_locality_only_if_coordinator_machines_are_all_known_and_not_all_the_same():
     records = coordinators(3)
     assert are_spread(records)
     assert not are_spread([*records, record("c9")])

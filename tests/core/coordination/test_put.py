@@ -185,7 +185,7 @@ def test_owner_that_refused_a_put_counts_toward_w_once_the_put_is_replicated_to_
     assert put.on_merged(A) == [Done(PutOutcome([clock_of(SECOND)]))]
 
 
-def test_late_reply_to_a_retried_put_has_its_version_replicated_to_all_owners() -> None:
+def test_put_is_replicated_to_all_owners_if_a_node_presumed_failed_acknowledges_it_late() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -193,7 +193,9 @@ def test_late_reply_to_a_retried_put_has_its_version_replicated_to_all_owners() 
     assert put.on_merged(B) == [MARKED_OK]
 
 
-def test_second_version_of_a_hedged_put_is_replicated_even_after_the_answer() -> None:
+def test_hedged_put_applied_twice_replicates_both_versions_even_after_the_client_is_answered() -> (
+    None
+):
     """All owners need both versions, or a later put could replace only one of them."""
     put = new_put()
     put.start()
@@ -209,7 +211,7 @@ def test_second_version_of_a_hedged_put_is_replicated_even_after_the_answer() ->
     assert put.closed
 
 
-def test_coordinator_tracks_a_fully_replicated_put_until_its_hedged_request_has_ended() -> None:
+def test_put_stays_open_until_its_hedged_request_ends_even_if_all_replicas_have_acked() -> None:
     put = new_put()
     put.start()
     put.on_late(A)
@@ -324,7 +326,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_possibly_applied_put_has_unknown_outcome_unless_its_retry_finds_the_context_invalid(
+def test_put_outcome_stays_unknown_after_a_failed_retry_unless_its_context_is_invalid(
     code: Code, end: Code
 ) -> None:
     put = new_put()
@@ -472,7 +474,7 @@ def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
-def test_fallback_replica_is_reused_for_another_owner_once_the_first_owner_stores_the_put(
+def test_fallback_replica_can_cover_a_second_failed_owner_once_the_first_acks_after_all(
     event: Any,
 ) -> None:
     put = new_put(w=3, spares=(D,))

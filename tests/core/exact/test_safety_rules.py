@@ -419,7 +419,9 @@ def test_value_expires_at_the_end_of_its_ttl_and_not_before() -> None:
     assert ends_of(stage, 2, 5000) == [b"lease", None]
 
 
-def test_expired_exact_key_is_removed_without_any_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_linearizable_key_is_removed_in_the_background(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The key is also removed at an owner that missed the Forget message."""
     monkeypatch.setattr(gc, "ID_RETENTION_MS", ID_RETENTION_MS)
     stage = Stage()

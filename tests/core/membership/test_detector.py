@@ -230,7 +230,9 @@ def test_ordinary_traffic_does_not_shorten_the_learned_timeout() -> None:
     assert ticks(detector, 40, 54) == {A}
 
 
-def test_suspect_timeout_adapts_to_late_heartbeats_but_not_to_faults() -> None:
+def test_failure_detector_raises_its_timeout_after_a_late_heartbeat_but_not_after_an_outage() -> (
+    None
+):
     detector = watching(A)
     ticks(detector, 1, 100, heard=A)
     ticks(detector, 100, 130)

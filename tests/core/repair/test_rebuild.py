@@ -151,7 +151,7 @@ def test_rebuild_rereads_a_source_replica_that_was_incomplete_during_the_first_r
     assert world.taken == world.held[first]
 
 
-def test_rebuild_does_not_copy_again_from_a_replica_that_is_still_incomplete() -> None:
+def test_rebuild_does_not_repeatedly_copy_the_same_keys_from_an_incomplete_replica() -> None:
     world = World(n=3, w=3)
     world.unsure.add(world.others[0])
     world.held[world.others[0]] = {b"k%d" % i: b"v" for i in range(9)}
@@ -218,7 +218,7 @@ def test_rebuild_reads_a_bounded_number_of_partitions_at_once() -> None:
     assert not world.doubted
 
 
-def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
+def test_rebuild_sends_one_request_at_a_time_while_clients_are_active() -> None:
     """Several pages at once would make client requests wait for all of them."""
     world = World(doubted=frozenset(range(PARTITIONS)))
     world.held = {node: {b"k%d" % i: b"v" for i in range(5)} for node in world.others}
@@ -231,7 +231,7 @@ def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
     assert world.rebuild._in_flight == MAX_PARALLEL, "without clients, pages are read in parallel"
 
 
-def test_rebuild_requests_a_page_again_if_logging_the_page_failed() -> None:
+def test_rebuild_fetches_a_batch_of_keys_again_if_storing_it_failed() -> None:
     world = World(n=2, w=2)
     (other,) = world.others
     world.held[other] = {b"k": b"v"}
@@ -282,7 +282,7 @@ def test_rebuild_ignores_a_malformed_batch_of_keys_from_another_replica(page: Co
     assert world.rebuild.on_page(asked.node, asked.message, page) == []
 
 
-def test_rebuild_stops_reading_a_replica_at_an_empty_page() -> None:
+def test_rebuild_finishes_when_the_source_replica_returns_no_more_keys() -> None:
     world = World(n=2, w=2)
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     assert world.rebuild.on_page(asked.node, asked.message, Copied([], [], 0, True)) == []

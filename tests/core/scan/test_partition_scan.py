@@ -83,7 +83,7 @@ def test_scan_returns_each_key_once_with_its_merged_state() -> None:
     assert swept == ScanDone(frozenset())
 
 
-def test_scan_returns_the_keys_of_a_partly_read_node_and_reports_the_node_as_missing() -> None:
+def test_scan_returns_all_keys_it_could_read_and_reports_nodes_that_failed_midway() -> None:
     nodes = {node: {b"%d" % i: state(1) for i in range(9)} for node in (b"a", b"b", b"c", b"s")}
     nodes[b"c"][b"c only"] = state(9)
     asked: list[RequestPage] = []
@@ -121,7 +121,9 @@ KEYS = st.binary(min_size=1, max_size=2)
 @pytest.mark.extended
 @settings(deadline=None)
 @given(st.dictionaries(KEYS, st.integers(1, 9), max_size=12), st.data())
-def test_key_delivered_to_its_owner_during_a_scan_is_found(kept: dict[bytes, int], data) -> None:
+def test_scan_finds_a_key_that_hinted_handoff_moves_during_the_scan(
+    kept: dict[bytes, int], data
+) -> None:
     """A stand-in may deliver a key to its owner and delete it between any two pages."""
     nodes: dict[bytes, Held] = {
         b"s": {key: state(writer) for key, writer in kept.items()},

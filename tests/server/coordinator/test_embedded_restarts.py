@@ -51,7 +51,7 @@ async def channel_with(cluster, view):
 
 
 @pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])
-def test_client_reconnects_to_restarted_nodes_even_if_its_address_lookup_found_none(
+def test_client_reconnects_after_a_cluster_restart_even_if_discovery_returned_no_nodes(
     tmp_path, nodes_return
 ):
     async def scenario():

@@ -105,7 +105,7 @@ def be_equal(carts: Machines) -> float:
 # ---- placement
 
 
-def test_each_machine_has_one_node_and_the_head_none(carts: Machines) -> None:
+def test_each_machine_except_the_ray_head_runs_one_storage_node(carts: Machines) -> None:
     nodes = {node["name"]: node for node in carts.status()["nodes"]}
     hosts = [host.address for host in carts.storage.values()]
     assert [nodes[name]["address"].split(":")[0] for name in ("n1", "n2", "n3")] == hosts

@@ -117,7 +117,7 @@ def test_data_directory_keeps_the_old_format_until_all_nodes_upgrade(tmp_path: P
     run(scenario())
 
 
-def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> None:
+def test_features_enabled_by_an_upgrade_stay_enabled_after_a_node_restart(tmp_path: Path) -> None:
     folder = tmp_path / "data"
 
     async def scenario() -> None:
@@ -225,7 +225,7 @@ def test_replica_is_not_transferred_before_its_target_supports_linearizable_keys
     run(scenario())
 
 
-def test_data_directory_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
+def test_data_directory_that_needs_features_of_a_newer_release_is_refused(tmp_path: Path) -> None:
     shutil.copytree(STORED / "n1", tmp_path / "n1")
     disk = RealDisk(tmp_path / "n1")
     identity = identities.load(disk)
