@@ -156,7 +156,7 @@ class TestBlockingClient:
     test_signal = staticmethod(direct.test_signal_handler_may_use_the_client_while_the_caller_waits)
     test_fork = staticmethod(direct.test_forked_child_does_not_use_the_connection_of_its_parent)
     test_takeovers = staticmethod(
-        direct.test_replies_reach_the_right_threads_while_the_event_loop_reclaims_their_connection
+        direct.test_each_thread_gets_its_own_replies_when_threads_compete_for_one_connection
     )
 
     @pytest.mark.parametrize("cut", [3, -1])
