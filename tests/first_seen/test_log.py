@@ -83,6 +83,16 @@ def test_concurrent_requests_share_one_log_append_and_a_key_is_new_only_to_the_f
     assert list(map(segments.decode, stored.values())) == [[entry(b"a", [1, 2]), entry(b"b", [3])]]
 
 
+@pytest.mark.parametrize("missing_bytes, sizes", [(0, [2, 1]), (1, [1, 1, 1])])
+def test_requests_share_a_log_append_only_up_to_the_value_size_limit(missing_bytes, sizes):
+    entries, stored = [entry(b"a", [key]) for key in range(3)], {}
+    machine = SeenLog(len(segments.encode(entries[:2])) - missing_bytes)
+    for one in entries:
+        machine.on_add_keys("a", one, 1)
+    settle(machine, stored)
+    assert [len(segments.decode(one)) for one in stored.values()] == sizes
+
+
 def test_key_is_reported_as_new_only_after_its_log_segment_is_stored():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from dynamo_ray.core.client.exact import MAX_KEYS
 from dynamo_ray.core.messages.exact import IF_INTEGER, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import MIB, Limits
@@ -26,8 +27,8 @@ def new_budget():
 
 
 class Driver:
-    def __init__(self):
-        self.scheduler, self.now = Scheduler(b"12345", Limits()), 0.0
+    def __init__(self, **limits):
+        self.scheduler, self.now = Scheduler(b"12345", Limits(**limits)), 0.0
 
     def add(self, *lines):
         words = [line.encode().split() for line in lines]
@@ -307,3 +308,19 @@ def test_reads_are_retried_in_smaller_batches_if_the_reply_exceeds_the_size_limi
     driver.fail(*driver.asks(), Code.TOO_LONG)
     sizes = [len(ask.message.keys) for ask in driver.asks(0.01)]
     assert sizes and max(sizes) * MIB <= MAX_REPLY_BYTES
+
+
+@pytest.mark.parametrize("line", ["GET k%d", "SET k%d 1"])
+@pytest.mark.parametrize("limits, most", [({}, MAX_KEYS), ({"batch_keys": 100}, 100)])
+def test_requests_stay_within_the_limits_on_their_keys(line, limits, most):
+    driver = Driver(**limits)
+    for n in range(most + 1):
+        driver.add(line % n)
+    assert [len(ask.message.keys) for ask in driver.asks()] == [most, 1]
+
+
+def test_write_requests_stay_within_the_limit_on_their_bytes():
+    driver, most = Driver(), Limits().batch_bytes // MIB
+    for n in range(most + 1):
+        driver.add(f"SET k{n} {'v' * MIB}")
+    assert [len(ask.message.keys) for ask in driver.asks()] == [most, 1]

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.core.client.exact import may_retry
-from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.redis import connection
 from dynamo_ray.redis.commands import transactions
 from dynamo_ray.redis.logic import failures, scheduler
@@ -84,7 +83,7 @@ def jobs_join_reads_in_flight(patch):
     add = Scheduler.add
 
     def joining(self, job, writes):
-        for request in self._batch_queues[Kind.GET]._in_flight:
+        for request in self._gets.in_flight:
             for row in request.rows:
                 if row.key == job.steps[0].key and row.holds_key == writes:
                     row.jobs.append(job)
