@@ -60,7 +60,7 @@ def read_dataset(
 
     By default, the columns are `key` and `value`, as bytes. If the values are table rows, pass
     `key`, the name of the key column (or several). The columns then have the types that
-    `write_dataset` recorded. For rows that `load` or a client wrote, give the types in `schema`.
+    `write_dataset` recorded. For rows that `load` or a client wrote, `schema` can give the types.
 
     Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes

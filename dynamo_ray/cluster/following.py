@@ -21,7 +21,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return the saved configuration with `follow_machines` (autoscaling) set for this startup."""
+    """Return the saved configuration with `follow_machines` set for this startup."""
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.

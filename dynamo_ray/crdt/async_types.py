@@ -192,7 +192,7 @@ class AsyncSharedFlag(_AsyncShared):
 
 
 class AsyncSharedValues:
-    """The AsyncClient methods that open CRDTs, and keep ordinary puts from overwriting them."""
+    """The AsyncClient methods that open CRDTs, and protect those from plain puts and deletes."""
 
     def __init__(self) -> None:
         self._opened = OpenedKeys()

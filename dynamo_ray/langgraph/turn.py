@@ -35,7 +35,7 @@ _held: WeakValueDictionary[tuple[int, int, bytes], Turn] = WeakValueDictionary()
 
 
 class Turn:
-    """A single-use context manager that leases a LangGraph thread. See `DynamoRaySaver.turn`."""
+    """A single-use context manager that locks a LangGraph thread. See `DynamoRaySaver.turn`."""
 
     def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
         self.token = TURN_TAG + random_name()

@@ -101,7 +101,7 @@ class Pipeline:
     def begin_quick_write(self, data: bytes, on_replies: OnReplies) -> bool:
         """Start `data` on a fast path and return True if it is one simple write, like SET or INCR.
 
-        This skips the parser, the session's checks and batching. So the connection must be idle,
+        This skips the parser, the session's checks and the window. So the connection must be idle,
         logged in and outside a transaction.
         """
         words = only_command(data)

@@ -42,7 +42,7 @@ def keys_of_gets(data: bytes) -> list[bytes] | None:
 
 
 class PlainGets:
-    """Batches the GETs that all connections send in one event-loop iteration into one request."""
+    """Batches the GETs that all connections send in one event-loop iteration."""
 
     def __init__(self, ask: Ask, timeout_s: float) -> None:
         self._ask = ask

@@ -31,7 +31,7 @@ def offline(has_dashboard: bool = False) -> Iterator[None]:
 
 
 def _ray_internals() -> Any:
-    """Import ray_internals.py by file path, because this package may not be on sys.path."""
+    """Import ray_internals.py by file path, because sys.path may have another release or none."""
     import ray  # noqa: F401 (ray_internals does not load it)
 
     path = Path(__file__).parents[2] / "ray_compat/ray_internals.py"

@@ -15,10 +15,10 @@ class BatchPolicy(NamedTuple):
     """The rules for how long to hold back queued operations, so that they form larger batches.
 
     Sending pauses while `max_fresh` requests are in flight. Requests older than `fresh_s` are not
-    counted, so that a hung node delays no other keys.
+    counted, so that a hung node delays no other keys. `max_in_flight` counts all requests.
 
     After a reply to k operations, the queue waits for k new ones, as callers often send again at
-    once. It does so only if the resulting batch size would be in the range `gathered`, and waits
+    once. It does so only if the batch would reach the range `gathered`, whose end caps it. It waits
     no longer than `max_gather_s`, or than `gather_share` times the last request's duration.
     """
 

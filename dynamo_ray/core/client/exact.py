@@ -10,7 +10,8 @@ only if the write was refused (rule known-outcomes). Each request tells the owne
 have finished, so that the owners can forget those ids.
 
 The Python client's requests cross the network, so after a temporary refusal it resends the same ids
-(attempts.py). The writes of `first_seen` are idempotent, so it may repeat any of them.
+(attempts.py), and takes new ids only if their timestamps were refused. The writes of `first_seen`
+are idempotent, so it may repeat any of them.
 """
 
 from __future__ import annotations

@@ -276,7 +276,7 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
 
 
 def pruned(content: Content) -> Content:
-    """Drop the ids of finished or old writes, which a key's `content` keeps to detect retries."""
+    """Return `content` without the ids (kept to detect retries) of finished or old writes."""
     if len(content.done) <= ENTRY.size:
         return content
     rows = list(ENTRY_TIMES.iter_unpack(content.done))

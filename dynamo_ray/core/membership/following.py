@@ -61,7 +61,7 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a membership update that removes `node` and keeps autoscaling off its machine."""
+    """Return a membership update that removes `node` and bars automatic nodes on its machine."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
@@ -116,7 +116,7 @@ class Follower:
         )
 
     def renewed(self) -> Journal:
-        """Return the autoscaler's next state to save, with this coordinator as the leader."""
+        """Return the journal's next version to save, with this coordinator as the leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)

@@ -141,7 +141,7 @@ class Fetched:
 
 @value
 class Frames:
-    """A batch of replies that are already serialized and ready to send.
+    """A batch of replies that the C fast path has already serialized.
 
     `calls` holds the requests' ids, so that errors can be sent instead if logging the writes fails.
     """

@@ -29,7 +29,7 @@ class DotAllocator:
         """The stored keys whose next version must get a new writer id."""
 
     def begin(self, incarnation: bytes) -> None:
-        """Start allocating version ids for a new incarnation of this node, once it is fsynced."""
+        """Start allocating version ids under `incarnation`, which must be new and fsynced."""
         assert self._node + incarnation != self.prefix, "the same dots would be minted again"
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0

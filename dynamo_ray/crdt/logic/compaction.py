@@ -40,7 +40,7 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
-    """Return the ids of writers that a CRDT can forget, as no replica still has their additions."""
+    """Return the writer ids that a CRDT can forget: no replica has or will get their entries."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
     # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
     # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).

@@ -27,7 +27,7 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, the keys that `holder` added pass to `new`, and `first_seen` reports them as unseen. The
+    If so, each key of `holder` that `new` asks for passes to `new`, and is reported as unseen. The
     retry thus gets each of them exactly once, even if it batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]

@@ -32,7 +32,7 @@ class BlobRef(NamedTuple):
 
 
 class SplitValue(NamedTuple):
-    """A serialized list, split into chunks (`parts`) so that checkpoints can share equal ones."""
+    """A serialized list, split into `header`, `parts` and `tail`. Checkpoints can share parts."""
 
     header: bytes
     parts: tuple[bytes | BlobRef, ...]  # bytes only until they are committed

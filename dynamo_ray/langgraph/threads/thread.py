@@ -137,7 +137,7 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete an empty, unused LangGraph thread, after garbage collection. True if deleted."""
+        """Delete an empty, unused thread, whose garbage must already be gone. True if deleted."""
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:
             return False

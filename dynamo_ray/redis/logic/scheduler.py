@@ -324,7 +324,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail the timed-out Redis commands in the batch `row`. Return True if others remain."""
+        """Fail the timed-out Redis commands that await `row`. Return True if others remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

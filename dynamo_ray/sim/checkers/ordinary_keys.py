@@ -460,7 +460,7 @@ def is_excused_miss(history: History, write: Write, read: Read) -> bool:
 
 
 def is_zombie_read(history: History, read: Read) -> bool:
-    """True if `read` may be stale because its only reply (R = 1) came from a replaced node."""
+    """True if the only reply to `read` (R = 1) may have come from a replaced node."""
     # With R > 1 another owner must reply too, and owners that know of the replacement refuse
     # requests that are based on the old ring.
     answers = history.zombie_reads.get(read.key, ())
