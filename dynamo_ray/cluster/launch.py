@@ -45,7 +45,7 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
 
 
 def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
-    """Check that the cluster can be created, then write an identifying name to each new disk."""
+    """Check that the cluster can be created, then store each new machine's name on its disk."""
     if any(one.is_new for one in arguments.machines):
         preparing.check_start(folder, name, arguments)
         preparing.check_writable(folder)

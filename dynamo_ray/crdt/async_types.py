@@ -164,11 +164,11 @@ class AsyncSharedDict(_AsyncShared):
         return value
 
     async def clear(self) -> None:
-        """Remove all fields. Concurrent changes stay."""
+        """Remove all fields. Fields that are written concurrently are kept."""
         await self._key.apply(entries.remove_fields(None))
 
     def set(self, field: str) -> AsyncSharedSet:
-        """Return the set in a field, to add and remove single items. This sends no request."""
+        """Return a handle for the shared set stored in `field`, without sending a request."""
         return AsyncSharedSet(self._key, checked_name(field))
 
 

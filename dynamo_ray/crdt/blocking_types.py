@@ -264,7 +264,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
         self._call("clear")
 
     def set(self, field: str) -> SharedSet:
-        """Return a SharedSet handle for the set stored in `field`, without sending a request."""
+        """Return a handle for the shared set stored in `field`, without sending a request."""
         return SharedSet(self._client, self._key, self._ttl_s, checked_name(field))
 
 

@@ -165,7 +165,7 @@ class Log:
         return self._write(payloads(columns), kind)
 
     def lend(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Let the C fast path append to the log until `take_back`, and return the state it needs.
+        """Lend the log to the C fast path until `take_back`. Return the state needed to append.
 
         Returns None if the next append must start a new segment.
         """

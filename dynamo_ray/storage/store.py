@@ -250,7 +250,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Let the C fast path append to the log. Return the log's state, or None if not allowed."""
+        """Lend the log to the C fast path. Return the log's state, or None if not allowed."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 

@@ -60,7 +60,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
     def open_inline(self, connection: Connection, transport: asyncio.Transport) -> InlineConnection:
-        """Let the C fast path serve a connection's socket. Return the connection's C wrapper."""
+        """Register a connection's socket with the C fast path, and return its C wrapper."""
         inline = self._wrap(
             self.inline_server, connection, None, getattr(transport, "cipher", None)
         )
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def signal_inline(self, fd: int) -> InlineConnection:
-        """Let the C fast path handle a worker thread's wake-ups on `fd` before asyncio does."""
+        """Register a worker thread's wake-up `fd` with the C fast path, ahead of asyncio."""
         inline = self._connections[fd] = self._wrap(self.inline_server, None)
         return inline
 

@@ -60,7 +60,7 @@ class Welcome:
 
 @dataclass(frozen=True)
 class ClientInfo:
-    """What the server learns about the connecting side from a successful handshake."""
+    """The server's information about the connecting side, from a successful handshake."""
 
     role: str
     remote_ms: int

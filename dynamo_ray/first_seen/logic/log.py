@@ -199,7 +199,7 @@ class SeenLog(Generic[To]):
         return round_
 
     def _decide(self, entry: Entry, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
-        """Return a "first seen" flag for each key of a request, and the key hashes to append."""
+        """Return whether `entry`'s caller is first for each key, and its newly granted keys."""
         digests, caller = split_digests(entry.digests), entry.caller
         flags, granted = bytearray(), []
         for digest, stored in zip(digests, self.index.holders(digests), strict=True):

@@ -67,7 +67,7 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Let application threads run the coordinator's C fast path while `loop` waits for I/O.
+        """Share the coordinator's C fast path with application threads while `loop` is idle.
 
         Returns the C connection that those threads must use, or None if they may not run now.
         """

@@ -399,7 +399,7 @@ def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> boo
 
 
 def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return a key's fsynced state, without the parts that the node has garbage-collected since.
+    """Return a key's fsynced state, without versions and clock entries garbage-collected since.
 
     `synced` is the last fsynced state, and `logged` the last logged. Returns None if none remains.
     """

@@ -189,7 +189,7 @@ def test_get_repairs_a_stale_owner_once_it_stops_waiting_for_late_replies() -> N
     assert repair.node == first.node and at.in_flight == 0
 
 
-def test_coordinator_paused_past_the_replication_grace_period_sends_nothing_more() -> None:
+def test_coordinator_sends_no_copies_or_read_repairs_for_requests_that_expired_long_ago() -> None:
     """A very late copy could revive a key whose tombstone was reaped (rule joint-removal)."""
     at = coordinator(times=Times(linger_s=2.0))
     first, second, _ = ask(at, GET)
