@@ -118,10 +118,8 @@ class CompiledNode:
         )
         node.replica.puts.use_map_type(new_map)
         self._exact: ExactOwner | None = None
-        self._swap_registers = compiled.swap_registers
+        self._library = compiled
         self.hasher = CompiledHasher(compiled)
-        self._bulk_rules = CompiledBulkRules(compiled)
-        self._gc_rules = CompiledGarbageRules(compiled)
         self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open_epochs: tuple[bytes | None, ...] = ()
         # Process one request. Returns False, and changes nothing, if it needs the slow path.
@@ -166,12 +164,12 @@ class CompiledNode:
     def _begin_exact(self) -> None:
         self._exact = exact = self._node.exact
         assert exact is not None
-        exact.proposer.rules = self._bulk_rules
-        exact.use_gc_rules(self._gc_rules)
+        library = self._library
+        exact.use_rules(CompiledBulkRules(library), CompiledGarbageRules(library), library.Timers())
         registers, acceptor = exact.registers, exact.acceptor
-        registers.swap = self._swap_registers
+        registers.swap = library.swap_registers
         self._compiled.begin_exact(
-            registers.maps, acceptor.voting, registers.pending, acceptor.ttl_started_at
+            registers.maps, acceptor.voting, registers.pending, acceptor.timers
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:

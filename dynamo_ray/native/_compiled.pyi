@@ -8,10 +8,11 @@ from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
 from typing_extensions import Buffer
 
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
-from dynamo_ray.core.exact.acceptor import Removable, Row
+from dynamo_ray.core.exact.acceptor import Removed, Row
 from dynamo_ray.core.exact.bulk_rules import Proposal, ProposerState
-from dynamo_ray.core.exact.gc_rules import Finding, Item
-from dynamo_ray.core.exact.registers import KeyRef, Swapped
+from dynamo_ray.core.exact.gc_rules import Queues, Timing
+from dynamo_ray.core.exact.registers import Keys, Swapped
+from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
 
@@ -33,6 +34,7 @@ class Library(Hashable, Protocol):
     ASSERTIONS: int
     MAX_PIPELINED: int
     Table: type[Table]
+    Timers: type[Timers]
     Node: type[Node]
     Coordinator: type[Coordinator]
     InlineServer: type[InlineServer]
@@ -53,18 +55,24 @@ class Library(Hashable, Protocol):
         /,
     ) -> list[Proposal]: ...
     def propose_tombstones(
-        self, acceptor: _Fields, places: _Fields, conditional: bytes, now_ms: int, /
-    ) -> list[Item]: ...
+        self, acceptor: _Fields, columns: _Fields, conditional: bytes, now_ms: int, /
+    ) -> tuple[list[Any], ...]: ...
     def find_garbage(
-        self, acceptor: _Fields, places: _Fields, kinds: _Fields, now_ms: int, old_before_ms: int, /
-    ) -> list[Finding] | None: ...
-    def all_removable(self, acceptor: _Fields, columns: _Fields, /) -> list[Removable] | None: ...
+        self,
+        acceptor: _Fields,
+        columns: _Fields,
+        timing: Timing,
+        queues: Queues = ...,
+        kinds: _Fields = ...,
+        /,
+    ) -> int: ...
+    def all_removable(self, acceptor: _Fields, columns: _Fields, /) -> list[Removed] | None: ...
     def swap_registers(
         self,
         maps: list[_Map],
         rows: list[Row],
-        pending: dict[KeyRef, int],
-        changed: dict[KeyRef, None],
+        pending: dict[bytes | int, int],
+        changed: Keys,
         position: int,
         /,
     ) -> Swapped: ...
@@ -147,8 +155,8 @@ class Node:
         self,
         maps: list[_Map],
         voting: dict[int, bytes],
-        pending: Mapping[tuple[int, bytes], object],
-        ttl_started_at: Mapping[tuple[int, bytes], tuple[bytes, int]],
+        pending: Mapping[bytes | int, object],
+        timers: Timers,
         /,
     ) -> None: ...
     def take(self, payload: memoryview, /) -> bool: ...

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from itertools import islice, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Removable, Row
+from dynamo_ray.core.exact.acceptor import Acceptor, Row
 from dynamo_ray.core.exact.bulk_rules import BulkRules, Proposal, ProposerState
-from dynamo_ray.core.exact.gc_rules import Finding, Garbage, GarbageRules, Item
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Queues, Timing, Tombstones
+from dynamo_ray.core.exact.registers import Keys
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted, Forget
@@ -19,8 +21,8 @@ if TYPE_CHECKING:
 
 # In the order of the struct in acceptor.h, and of the enums in propose.c and vote.c.
 _state_of = attrgetter(
-    *("registers.maps", "registers.pending", "registers.promise"),
-    *("voting", "closed", "metadata", "least_promised", "ttl_started_at"),
+    *("registers.maps", "registers.pending", "registers.changed", "registers.is_torn"),
+    *("voting", "closed", "metadata", "least_promised", "timers"),
 )
 _writes_of = attrgetter("keys", "partitions", "kinds", "values", "conditions", "ttls_ms", "ids")
 _proposals_of = attrgetter("keys", "partitions", "ballots", "contents", "bases")
@@ -54,20 +56,28 @@ class CompiledGarbageRules(GarbageRules):
     def __init__(self, compiled: Library) -> None:
         self._compiled = compiled
 
-    def examine(
-        self, acceptor: Acceptor, places: Iterable[KeyRef], now_ms: int, old_before_ms: int
-    ) -> list[Finding]:
-        batch, times = tuple(places), (now_ms, old_before_ms)
-        found = self._compiled.find_garbage(_state_of(acceptor), batch, self.KINDS, *times)
-        return super().examine(acceptor, batch, *times) if found is None else found
+    def schedule(self, acceptor: Acceptor, keys: Keys, timing: Timing) -> None:
+        count = self._compiled.find_garbage(_state_of(acceptor), _columns_of(keys), timing)
+        if count < len(keys):
+            super().schedule(acceptor, dict(islice(keys.items(), count, None)), timing)
 
-    def expire(
-        self, acceptor: Acceptor, places: Sequence[KeyRef], conditional: bytes, now_ms: int
-    ) -> list[Item]:
+    def enqueue(self, acceptor: Acceptor, keys: Keys, timing: Timing, queues: Queues) -> None:
         state = _state_of(acceptor)
-        return self._compiled.propose_tombstones(state, tuple(places), conditional, now_ms)
+        count = self._compiled.find_garbage(state, _columns_of(keys), timing, queues, self.KINDS)
+        if count < len(keys):
+            super().enqueue(acceptor, dict(islice(keys.items(), count, None)), timing, queues)
 
-    def removable(self, acceptor: Acceptor, message: Forget) -> list[Removable]:
-        columns = message.partitions, message.keys, message.ballots
-        found = self._compiled.all_removable(_state_of(acceptor), columns)
-        return super().removable(acceptor, message) if found is None else found
+    def expire(self, acceptor: Acceptor, keys: Keys, conditional: bytes, now_ms: int) -> Tombstones:
+        state, columns = _state_of(acceptor), _columns_of(keys)
+        return Tombstones(*self._compiled.propose_tombstones(state, columns, conditional, now_ms))
+
+    def forget(self, acceptor: Acceptor, message: Forget) -> list[PersistVotes]:
+        columns = message.keys, message.partitions, message.ballots
+        removed = self._compiled.all_removable(_state_of(acceptor), columns)
+        if removed is None:
+            return super().forget(acceptor, message)
+        return acceptor.forget(list(zip(message.partitions, message.keys, repeat(None))), removed)
+
+
+def _columns_of(keys: Keys) -> tuple[list[bytes], list[int]]:
+    return list(keys), list(keys.values())

@@ -21,9 +21,10 @@ static PyMethodDef functions[] = {
     {"propose_tombstones", propose_tombstones, METH_VARARGS,
      "Return the tombstones that replace expired values in a bulk round."},
     {"find_garbage", find_garbage, METH_VARARGS,
-     "Return when exact keys are due for garbage collection, or None if Python must decide."},
+     "Schedule or queue exact keys for garbage collection. Return how many, from the first."},
     {"all_removable", all_removable, METH_VARARGS,
-     "Return the tombstones to forget, or None if Python must decide for some key."},
+     "Return the GC watermarks for tombstones to forget, or None if Python must decide for some "
+     "key."},
     {"swap_registers", swap_registers, METH_VARARGS, "Store registers, and return the old ones."},
     {"accept_all", accept_all, METH_VARARGS,
      "Return the registers that accept a bulk round, or None if Python must vote."},
@@ -61,7 +62,7 @@ static int assertions_are_active(void) {
 PyMODINIT_FUNC PyInit__compiled(void) {
     int (*const parts[])(PyObject *) = {add_node,   add_table,  add_coordinator,   add_results,
                                         add_sender, add_crc32,  add_inline_server, add_columns,
-                                        add_poller, add_cipher, add_sync_thread};
+                                        add_poller, add_cipher, add_sync_thread,   add_timers};
     crc32_init();
     PyObject *result = timing_init() || !intern_names() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)

@@ -25,3 +25,14 @@ static inline void set_or_clear(PyObject **list, size_t index, PyObject *item) {
     if (item == NULL) Py_CLEAR(*list);
     else PyList_SET_ITEM(*list, (Py_ssize_t)index, item);
 }
+
+/* Return a tuple of `count` items, or NULL on error. Much quicker than Py_BuildValue. */
+static inline PyObject *tuple_of(Py_ssize_t count, PyObject *items[]) {
+    PyObject *tuple = PyTuple_New(count);
+    for (Py_ssize_t i = 0; i < count; i++) {
+        if (items[i] == NULL) Py_CLEAR(tuple);
+        if (tuple == NULL) Py_XDECREF(items[i]);
+        else PyTuple_SET_ITEM(tuple, i, items[i]);
+    }
+    return tuple;
+}

@@ -13,7 +13,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.exact import ballots, bulk_rules, content, gc_rules
+from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules
 from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
 from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, expiry, mint, version
@@ -97,6 +97,8 @@ def _for_exact_writes() -> dict[str, float]:
         "IF_ABSENT_SINCE_0": exact.if_absent_since(0),
         "BALLOT_TAIL_SIZE": ballots.BALLOT_TAIL_BYTES,
         "SHORT_CONTENT_SIZE": gc_rules.SHORT_CONTENT_BYTES,
+        "BUCKET_MS": due_index.BUCKET_MS,
+        "NEAR_MS": due_index.NEAR_MS,
         "MAX_BULK_IDS": bulk_rules.MAX_BULK_IDS,
     }
 

@@ -13,7 +13,7 @@ from functools import cache, cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Estimate
+from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_NODE_ID, encode_register, make_ballot
 from dynamo_ray.core.exact.bulk_rules import BULK_KINDS, MAX_BULK_IDS, BulkRules, ProposerState
 from dynamo_ray.core.exact.content import (
@@ -27,7 +27,7 @@ from dynamo_ray.core.exact.content import (
     Content,
     lifetime_end_ms,
 )
-from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, Watermark
+from dynamo_ray.core.exact.metadata import PartitionMeta, Watermark
 from dynamo_ray.core.exact.registers import KeyRef, Registers
 from dynamo_ray.core.messages.exact import (
     IF_INTEGER,
@@ -43,6 +43,7 @@ from dynamo_ray.native.bulk_rules import CompiledBulkRules
 
 NODE, NOW_MS, PARTITIONS = b"node0001", 5000, range(2)
 OLDER_IDS, IDS, NEWER_IDS = (bytes(35) + bytes([last]) for last in range(3))
+KEYS = [b"key %d" % row for row in range(4)]
 CLIENTS = b"aaaaa", b"aaaab", b"baaaa"
 NUMBERS = [0, 1, 9, 10**17, 10**18, MAX_SUM, MAX_SUM + 1, 10**19 - 1]
 VALUES = [
@@ -70,18 +71,21 @@ class Case:
     least_promised: dict[int, bytes] = field(default_factory=dict)
     voting: dict[int, bytes] = field(default_factory=dict)
     closed: frozenset[int] = frozenset()
-    pending: dict[KeyRef, int] = field(default_factory=dict)
-    timers: dict[KeyRef, tuple[bytes, int]] = field(default_factory=dict)
+    pending: dict[bytes | int, int] = field(default_factory=dict)
+    timers: dict[KeyRef, tuple[bytes, int, bool]] = field(default_factory=dict)
     is_damaged: bool = False
 
-    def node(self) -> tuple[Acceptor, ProposerState]:
-        """Return a fresh copy of the node's state."""
+    def node(self, rules: BulkRules | None = None) -> tuple[Acceptor, ProposerState]:
+        """Return a fresh copy of the node's state, with the type of timers that `rules` need."""
         acceptor = Acceptor(NODE, Registers([dict(one) for one in self.maps]), 3)
         acceptor.registers.pending.update(self.pending)
         acceptor.metadata.update(self.metadata)
         acceptor.least_promised.update(self.least_promised)
         acceptor.voting.update(self.voting)
-        acceptor.ttl_started_at.update(self.timers)
+        if isinstance(rules, CompiledBulkRules):
+            acceptor.timers = rules._compiled.Timers()
+        for place, start in self.timers.items():
+            acceptor.timers.start_ttl(place, start)
         acceptor.closed = self.closed
         return acceptor, self.state._replace(prepared=OrderedDict(self.state.prepared))
 
@@ -91,7 +95,7 @@ class Case:
         return rules.propose(acceptor, self.message, self.rows, state)
 
     def run(self, rules: BulkRules) -> Result:
-        node = self.node()
+        node = self.node(rules)
         try:
             return Result(self.call(rules, *node), snapshot(*node))
         except ERRORS as error:
@@ -113,8 +117,10 @@ class Case:
 def snapshot(acceptor: Acceptor, state: ProposerState) -> tuple[Any, ...]:
     """Return everything that the rules may change."""
     registers, prepared = acceptor.registers, list(state.prepared.items())
-    timers = [(place, type(one), one) for place, one in acceptor.ttl_started_at.items()]
-    return registers.maps, list(registers.changed), acceptor.metadata, timers, prepared
+    timers = [
+        acceptor.timers.ttl_start((partition, key)) for partition in PARTITIONS for key in KEYS
+    ]
+    return registers.maps, list(registers.changed.items()), acceptor.metadata, timers, prepared
 
 
 def difference(library: Any, case: Case) -> tuple[Any, Any] | None:
@@ -125,7 +131,9 @@ def difference(library: Any, case: Case) -> tuple[Any, Any] | None:
         votes.append(library.accept_all(*args))
         return votes[0]
 
-    spy: Any = SimpleNamespace(propose=library.propose, accept_all=accept_all)
+    spy: Any = SimpleNamespace(
+        propose=library.propose, accept_all=accept_all, Timers=library.Timers
+    )
     result = case.run(CompiledBulkRules(spy))
     if case.is_damaged:
         if result == ([], snapshot(*case.node())):  # the write is left to a round of its own
@@ -207,7 +215,7 @@ class Generator(random.Random):
         case.least_promised[partition] = self.mostly(b"", self.ballot(4, 5, 6))
         case.voting |= self.mostly({partition: IDS}, {})
         case.closed |= self.mostly(set(), {partition})
-        case.pending |= self.mostly({}, {(partition, META_KEY): 1})
+        case.pending |= self.mostly({}, {partition: 1})
 
     def add_key(self, case: Case, place: KeyRef) -> Content:
         """Give a key a random state at the node, and return its content."""
@@ -222,15 +230,15 @@ class Generator(random.Random):
         if self.mostly(held.ttl_ms, not held.ttl_ms):
             age_ms = self.near(1, held.ttl_ms, lifetime_end_ms(held.ttl_ms, False))
             timer = self.mostly(held.since, self.id(-9)), NOW_MS - self.mostly(age_ms, -1)
-            case.timers[place] = self.mostly(timer, Estimate(*timer))
+            case.timers[place] = *timer, self.mostly(False, True)
         if self.random() < 0.6:
             case.state.prepared[place] = self.ballot(4), self.mostly(accepted, self.ballot(1, 3))
-        case.pending |= self.mostly({}, {place: 1})
+        case.pending |= self.mostly({}, {key: 1})
         return held
 
     def case(self, count: int) -> Case:
         """Return a case whose message has `count` keys."""
-        keys = [b"key %d" % row for row in range(count)]
+        keys = KEYS[:count]
         partitions = self.choices(PARTITIONS, k=count)
         places = list(zip(partitions, keys, strict=True))
         in_rounds, in_bulk = (self.mostly(set(), {places[0]}) for _ in range(2))

@@ -1,4 +1,4 @@
-"""Deliberate bugs in the C rules for bulk rounds, and a build that can switch each of them on.
+"""Deliberate bugs in the C rules for exact keys, and a build that can switch each of them on.
 
 A mutant replaces one expression. If its text is not unique, the expression stands in backticks
 within its context. Checks that guard memory are made stricter, so that no mutant crashes the tests.
@@ -106,16 +106,16 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
         ("PySequence_Fast_GET_SIZE(column) != count", "PySequence_Fast_GET_SIZE(column) > count"),
         ("rest->size < 2", "rest->size <= 2"),
         ("rest->size - 2 < read_u16(rest->ptr)", "rest->size - 2 <= read_u16(rest->ptr)"),
-        ("as_slice, `&state->promised`", "&id"),
+        ("PROMISED), `&state->promised`", "&id"),
         (".version = `version`", "0"),
         (".forgotten = `id.ptr`", "NO_ID"),
         ("PyBytes_GET_SIZE(key) == 0", "0"),
         ("PyDict_Contains(acceptor->voting, partition) != 1", "0"),
         ("PySet_Contains(acceptor->closed, partition) != 0", "0"),
         ("compare_ballots(state->promised, least) < 0", "0", "least.size"),
-        ("!PyTuple_CheckExact(timer)", "0"),
-        ("are_equal(since, (Slice){held->since, OPERATION_ID_SIZE})", "1"),
-        ("seen_ms <= now_ms", "1", "seen_ms < now_ms"),
+        ("timer->is_estimate", "0"),
+        ("absent->place.partition == place.partition", "1"),
+        ("timer->seen_ms <= now_ms", "1", "timer->seen_ms < now_ms"),
     ],
     "propose.c": [
         ("!overflow", "1"),
@@ -134,9 +134,11 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
         ("own->promised) > `0`", "-1"),
         ("compare_ballots(slice_of(ballot), own->reserved) <= 0", "1"),
         ("own->reserved) <= `0`", "-1"),
-        ("is_meta_synced(&proposer->acceptor, place)", "1"),
+        ("PyDict_Contains(acceptor->pending, own->partition)", "0"),
         ("new_register(ids, `tail`", "proposer->following"),
-        ("result != Py_True", "result == NULL"),
+        ("PyDict_Contains(acceptor->pending, own->key)", "0"),
+        ("PyDict_SetItem(acceptor->changed, own->key, own->partition)", "0"),
+        ("PyObject_SetItem(own->map, own->key, promised)", "0"),
         ("compare_ids(after->since, before->since) == 0", "0", "1"),
         ("after->ttl_ms > passed_ms", "after->ttl_ms >= passed_ms"),
         ("after->ttl_ms > 0", "0", "1"),
@@ -179,38 +181,98 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
         ),
         ("content->value.ptr == NULL", "0"),
         ("content->ttl_ms == 0", "0"),
-        ("PyDict_DelItem(timers, place)", "0"),
-        ("are_equal(timed, since)", "0", "timer != NULL"),
+        ("stop_ttl(timers, place)", "(void)0"),
+        ("ttl_timer(timers, place, content->since) != NULL", "0"),
+        ("now_ms, `false`", "true"),
         ("following.size != BALLOT_TAIL_SIZE", "following.size < BALLOT_TAIL_SIZE"),
     ],
 }
-MUTANTS = [
-    (file, old, new) for file, rows in CHANGES.items() for old, *news in rows for new in news
-]
+# Those that the cases of garbage_cases.py catch.
+GARBAGE_CHANGES: dict[str, list[tuple[str, ...]]] = {
+    "content.h": [("done.ptr + done.size - CONTENT_ENTRY", "done.ptr")],
+    "propose.c": [
+        ("!acceptor->is_torn", "1"),
+        ("held.value.ptr == NULL", "0"),
+        ("tombstone.value.ptr", "0"),
+        ("encode_content(`&tombstone`)", "&held"),
+        ("to_bytes(`own->accepted`)", "own->promised"),
+        ("last_write_ms(&tombstone)", "0"),
+    ],
+    "garbage.c": [
+        ("written_ms > MAX_MS", "0"),
+        ("held->ttl_ms > MAX_MS", "0"),
+        ("written_ms + `1`", "0", "2"),
+        ("rank * self->turn_ms", "0"),
+        ("held->has_no_margin", "0", "1"),
+        ("end_ms + `1`", "0", "2"),
+        ("SHORT_CONTENT_SIZE", "SHORT_CONTENT_SIZE - 1", "SHORT_CONTENT_SIZE + 1"),
+        ("rank > 0", "0", "1"),
+        ("self->is_busy", "0"),
+        ("wait_ms < old_ms", "1"),
+        ("old_ms <= wait_ms + self->turn_ms", "1", "old_ms < wait_ms + self->turn_ms"),
+        ("!has_value", "0", "1"),
+        ("|| `held.ttl_ms == 0`", "0"),
+        ("stored.size == 0", "0"),
+        ("(`has_value` && held", "1"),
+        ("-self->turn_ms", "0"),
+        ("unschedule_key(self->acceptor.timers, place)", "(void)0"),
+        ("Py_MAX(found.wait_ms, 0)", "found.wait_ms"),
+        ("place.partition * BUCKET_MS", "0"),
+        ("shift_ms < 0", "0", "1"),
+        ("left_ms > 0", "left_ms >= 0", "left_ms > 1"),
+        ("compare_ids(content->done.ptr + at, id) > 0", "0", "1"),
+        ("|| `held.value.ptr != NULL`", "0", "held.value.size"),
+        ("compare_ballots(own->accepted, slice_of(ballot)) != 0", "0"),
+        ("compare_ballots(promised, mark->promised) > 0", "0", "1"),
+        ("mark->promised = `promised`", "own->accepted"),
+        ("compare_ids(id, mark->id) > 0", "0", "1"),
+        ("Py_MAX(mark->version, held.version)", "0", "held.version"),
+        ("own.partition != mark.partition", "0"),
+    ],
+    "timers.c": [
+        ("memcmp(found->timer->since, since, SINCE_SIZE) == 0", "1"),
+        ("`timer->has_ttl` || timer->link", "0", "1"),
+        ("has_ttl = `false`", "true"),
+        ("= `is_estimate`", "false"),
+        ("due_ms % BUCKET_MS > 0", "0", "1"),
+        ("number & -width", "number"),
+        ("now_ms % BUCKET_MS < 0", "0"),
+        ("PyDict_GET_SIZE(due) < most", "1"),
+        ("else if (`timer->has_ttl`)", "1"),
+    ],
+}
+MUTANTS, GARBAGE_MUTANTS = (
+    [(file, old, new) for file, rows in changes.items() for old, *news in rows for new in news]
+    for changes in (CHANGES, GARBAGE_CHANGES)
+)
 MODULE = """
+#include "exact/registers.h"
 #include "functions.h"
-static long mutant = -1;
-#include "exact/content.c"
-#include "exact/acceptor.c"
-#include "exact/propose.c"
-#define KEYS VOTE_KEYS
-#define PARTITIONS VOTE_PARTITIONS
-#define COLUMNS VOTE_COLUMNS
-#include "exact/vote.c"
 
-struct Names names;
+long mutant = -1;
 static PyObject *switch_to(PyObject *module, PyObject *number) {
     mutant = PyLong_AsLong(number);
     Py_RETURN_NONE;
 }
+
+/* These two replace registers.c, which needs the whole table. */
+PyObject *stored_register(PyObject *map, PyObject *key) {
+    return PyObject_CallMethod(map, "get", "O", key);
+}
+void prefetch_registers(PyObject *maps, const Timers *timers, PyObject *partitions, PyObject *keys,
+                        Py_ssize_t row) {}
+
 static PyMethodDef functions[] = {{"propose", propose, METH_VARARGS},
                                   {"accept_all", accept_all, METH_VARARGS},
+                                  {"propose_tombstones", propose_tombstones, METH_VARARGS},
+                                  {"find_garbage", find_garbage, METH_VARARGS},
+                                  {"all_removable", all_removable, METH_VARARGS},
                                   {"switch_to", switch_to, METH_O},
                                   {NULL}};
 static PyModuleDef module = {PyModuleDef_HEAD_INIT, "rules", .m_methods = functions};
 PyMODINIT_FUNC PyInit_rules(void) {
-    names.get = PyUnicode_InternFromString("get");
-    return PyModuleDef_Init(&module);
+    PyObject *rules = PyModule_Create(&module);
+    return add_timers(rules) ? NULL : rules;
 }
 """
 
@@ -234,15 +296,17 @@ def mutated(file: str, mutants: Sequence[Mutant]) -> str:
 def build_rules(folder: Path, mutants: Sequence[Mutant] = ()) -> Any:
     """Compile and import only the rules. The module's `switch_to(index)` activates a mutant."""
     (folder / "exact").mkdir()
-    for file in CHANGES:
-        (folder / "exact" / file).write_text(mutated(file, mutants))
+    files = sorted({*CHANGES, *GARBAGE_CHANGES})
+    for file in files:
+        (folder / "exact" / file).write_text("extern long mutant;\n" + mutated(file, mutants))
+    units = ["rules.c", *(f"exact/{file}" for file in files if file.endswith(".c"))]
     (folder / "formats.h").write_text(sources.formats_header())
     (folder / "rules.c").write_text(MODULE)
     flags = ["-O0", "-DNDEBUG", "-shared", "-fPIC", "-fvisibility=hidden"]
     flags += ["-undefined", "dynamic_lookup"] if sys.platform == "darwin" else []
     flags += [f"-I{one}" for one in (folder, NATIVE, sysconfig.get_path("include"))]
     compiler = shlex.split(os.environ.get("CC", "cc"))
-    subprocess.run([*compiler, *flags, "rules.c", "-o", "rules.so"], cwd=folder, check=True)
+    subprocess.run([*compiler, *flags, *units, "-o", "rules.so"], cwd=folder, check=True)
     spec = importlib.util.spec_from_file_location("rules", folder / "rules.so")
     assert spec is not None
     return importlib.util.module_from_spec(spec)

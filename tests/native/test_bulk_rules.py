@@ -13,16 +13,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from dynamo_ray.core.exact import bulk, content
+from dynamo_ray.core.exact import bulk, content, removal
 from dynamo_ray.core.exact.ballots import decode_register, make_ballot
 from dynamo_ray.core.exact.bulk_rules import BULK_KINDS, MAX_BULK_IDS
 from dynamo_ray.core.exact.metadata import PartitionMeta
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.native import module
-from dynamo_ray.native.bulk_rules import CompiledBulkRules
+from dynamo_ray.native.bulk_rules import CompiledBulkRules, CompiledGarbageRules
 from tests.core.exact import world
-from tests.native.bulk_cases import IDS, NODE, Case, Generator, case_of, difference
+from tests.native.bulk_cases import IDS, KEYS, NODE, Case, Generator, case_of, difference
 from tests.native.bulk_mutants import MUTANTS, build_rules
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the C library is not built")
@@ -48,7 +48,7 @@ def test_c_and_python_agree_on_random_valid_and_damaged_input(count: int) -> Non
 
 
 def test_c_and_python_agree_on_a_long_history_of_one_key() -> None:
-    generator, key, written = Generator(0), b"key", 0
+    generator, key, written = Generator(0), KEYS[0], 0
     state = generator.case(1).state._replace(prepared={}, in_rounds=(), in_bulk=(), wall_ms=0)
     meta = PartitionMeta(IDS, reserved=make_ballot(IDS, 1 << 20, NODE))
     case = Case(state, rows=[0], metadata={0: meta}, least_promised={0: b""}, voting={0: IDS})
@@ -69,10 +69,11 @@ def test_c_and_python_agree_on_a_long_history_of_one_key() -> None:
         for _, place, prepared, *sent in case.expected.answer:
             case = replace(case, message=Accept(state.following, *([one] for one in sent[:5])))
             assert difference(module(), case) is None, step
-            acceptor, _ = case.node()
-            rows, _ = case.call(CompiledBulkRules(module()), acceptor, state)
+            acceptor, _ = case.node(rules := CompiledBulkRules(module()))
+            rows, _ = case.call(rules, acceptor, state)
+            start = acceptor.timers.ttl_start(place)
             ((_, _, register),) = rows
-            case = replace(case, maps=[{key: register}], timers=acceptor.ttl_started_at)
+            case = replace(case, maps=[{key: register}], timers={place: start} if start else {})
             state = state._replace(prepared=generator.one_of({}, {place: prepared}))
             held, written = content.decode_content(decode_register(register).content), written + 1
     assert written > 250
@@ -113,7 +114,7 @@ def test_failed_allocation_raises_memory_error_and_leaks_nothing() -> None:
     memory, rules = pytest.importorskip("_testcapi"), CompiledBulkRules(module())
 
     def answer_of(case: Case, failing: int) -> Any:
-        acceptor, state = case.node()
+        acceptor, state = case.node(rules)
         with suppress(MemoryError):
             memory.set_nomemory(failing, failing + 1)
             try:
@@ -146,9 +147,12 @@ def test_simulations_with_faults_run_identically_with_paxos_in_c_and_in_python(
     library = Mock(wraps=build_rules(tmp_path))
     expected = list(map(run, range(24)))
     monkeypatch.setattr(bulk, "BulkRules", lambda: CompiledBulkRules(library))
+    monkeypatch.setattr(removal, "GarbageRules", lambda: CompiledGarbageRules(library))
+    monkeypatch.setattr("dynamo_ray.core.exact.acceptor.Timers", library.Timers)
     for seed, in_python in enumerate(expected):
         assert run(seed) == in_python, seed
     assert library.accept_all.call_count > 200
+    assert library.propose_tombstones.called and library.all_removable.called
 
 
 @pytest.mark.extended

@@ -78,7 +78,7 @@ class Owner:
                 )
             )
         elif event < 0.6:
-            acceptor.ttl_started_at.pop((partition, key), None)  # as after a restart
+            acceptor.timers.stop_ttl((partition, key))  # as after a restart
         else:
             value = rng.choice((None, rng.randbytes(rng.choice(SIZES))))
             ids = rng.randbytes(ENTRY.size * rng.randrange(3))

@@ -1,106 +1,112 @@
-"""Tests that the C rules for collecting exact keys' garbage agree with the Python rules."""
+"""Tests that the C rules and timers for collecting exact keys' garbage agree with Python's."""
 
 from __future__ import annotations
 
 import contextlib
 import random
 import struct
+import tracemalloc
+from functools import cache
 
 import pytest
 
-from dynamo_ray import native
-from dynamo_ray.core.exact.acceptor import Acceptor, Estimate
-from dynamo_ray.core.exact.ballots import encode_register, initial_acceptor_ids, make_ballot
-from dynamo_ray.core.exact.content import ENTRY, HEAD, Content
-from dynamo_ray.core.exact.gc_rules import SHORT_CONTENT_BYTES, GarbageRules
-from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
-from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.exact import gc_rules
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.messages.paxos import Forget
+from dynamo_ray.native import module
 from dynamo_ray.native.bulk_rules import CompiledGarbageRules
+from tests.native.bulk_mutants import GARBAGE_MUTANTS, build_rules
+from tests.native.garbage_cases import (
+    CONDITIONAL,
+    NOW_MS,
+    collected,
+    drained,
+    garbage_history,
+    random_node,
+    timer_history,
+)
+from tests.native.test_bulk_rules import leaked_by
 
-pytestmark = pytest.mark.skipif(native.module() is None, reason="needs the C extension")
-
-IDS, NOW_MS, OLD_BEFORE_MS = initial_acceptor_ids(3), 5000, 500
-PLACES = [(0, b"a"), (0, b"b"), (0, b"absent")]
-CONDITIONAL = make_ballot(b"", 5, b"proposer")
-
-
-def random_acceptor(seed: int) -> Acceptor:
-    """Return an acceptor whose registers, timers and metadata are near the limits of the rules."""
-    rng = random.Random(seed)
-
-    def usually(usual, *others):
-        return usual if rng.random() < 0.85 else rng.choice(others)
-
-    def new_id() -> bytes:
-        return usually(rng.randrange(1000), 0, 2**40, 2**64 - 1).to_bytes(8) + rng.randbytes(8)
-
-    def ballot(counter: int) -> bytes:
-        return make_ballot(IDS, counter, b"proposer")
-
-    stored = native.new_map()
-    stored[META_KEY] = PartitionMeta(IDS, reserved=ballot(usually(5, 4, 6))).to_bytes()
-    acceptor = Acceptor(b"proposer", Registers([stored]), 3)
-    acceptor.meta(0)
-    acceptor.least_promised[0], acceptor.wall_offset_ms = ballot(usually(1, 5)), 0
-    acceptor.voting, acceptor.closed = usually({0: IDS}, {}), frozenset(usually((), [0]))
-    acceptor.registers.pending = usually({}, {(0, META_KEY): 1}, {PLACES[0]: 1})
-    for place in PLACES:
-        done = b"".join(ENTRY.pack(new_id(), 0, 0, 1, 0) for _ in range(rng.randrange(3)))
-        value = bytes(SHORT_CONTENT_BYTES - HEAD.size - len(done) + rng.randrange(2))
-        lifetime = usually(100, 0, 0, 2**40, 2**63), new_id()
-        held = Content(usually(value, None), 7, *lifetime, new_id(), done, rng.random() < 0.5)
-        accepted = usually((ballot(2), held.to_bytes()), (b"", b""))
-        if place != PLACES[-1]:
-            stored[place[1]] = encode_register(ballot(usually(4, 5, 6)), *accepted)
-        timer = held.since, NOW_MS - rng.randrange(100, 106)
-        if timer := usually(timer, None, Estimate(*timer), (new_id(), 0), (held.since, NOW_MS + 1)):
-            acceptor.ttl_started_at[place] = timer
-    return acceptor
+pytestmark = pytest.mark.skipif(module() is None, reason="needs the C extension")
 
 
-def outcome(rules: GarbageRules, acceptor: Acceptor):
-    items = rules.expire(acceptor, PLACES, CONDITIONAL, NOW_MS)
-    found = rules.examine(acceptor, [(0, META_KEY), *PLACES], NOW_MS, OLD_BEFORE_MS)
-    ballots = b"", *(make_ballot(IDS, counter, b"proposer") for counter in (1, 2, 3))
-    messages = [Forget([key], [0], [ballot]) for _, key in PLACES for ballot in ballots]
-    removable = [rules.removable(acceptor, message) for message in messages]
-    return (
-        items,
-        found,
-        removable,
-        dict(acceptor.registers.maps[0].items()),
-        acceptor.ttl_started_at,
-    )
+def test_c_and_python_find_the_same_garbage_and_propose_the_same_tombstones(monkeypatch) -> None:
+    in_python, examine = [], gc_rules._examine
+    monkeypatch.setattr(gc_rules, "_examine", lambda *all_: in_python.append(1) or examine(*all_))
+    expected = [garbage_history(None, seed) for seed in range(600)]
+    examined = len(in_python)
+    for seed, one in enumerate(expected):
+        assert garbage_history(module(), seed) == one, seed
+    assert sum(len(seen[0].keys) for seen, *_ in expected) > 100
+    assert len(in_python) - examined < examined / 3, "the C code handles most keys"
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_c_timers_behave_like_python_timers_and_free_all_their_memory(seed) -> None:
+    history = timer_history(module(), seed)
+    assert history == timer_history(None, seed) and history[-1] == 0
+
+
+def test_timers_keep_their_times_when_they_are_copied_to_the_c_implementation() -> None:
+    for seed in range(50):
+        (acceptor, timing), in_c = random_node(None, seed), module().Timers()
+        gc_rules.GarbageRules().schedule(acceptor, {b"a": 0, b"c": 1}, timing)
+        acceptor.timers.copy_to(in_c)
+        assert drained(in_c) == drained(acceptor.timers)
+
+
+@pytest.mark.parametrize("is_in_c, most_bytes", [(True, 110), (False, 450)])
+def test_timers_report_roughly_the_memory_that_they_allocate(is_in_c, most_bytes) -> None:
+    timers, count = module().Timers() if is_in_c else Timers(), 20_000
+    tracemalloc.start()
+    for number in range(count):
+        place = number % 8, b"%016d" % number
+        timers.start_ttl(place, (number.to_bytes(16), 10**9 + number, False))
+        timers.schedule(place, 10**9 + number, 10**9)
+    allocated, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert 0.95 * allocated <= timers.memory <= min(1.3 * allocated, most_bytes * count)
 
 
 @pytest.mark.extended
-def test_c_and_python_find_the_same_garbage_and_propose_the_same_tombstones(monkeypatch) -> None:
-    expected = [outcome(GarbageRules(), random_acceptor(seed)) for seed in range(1500)]
-    in_python, examine = [], GarbageRules.examine
-    monkeypatch.setattr(
-        GarbageRules, "examine", lambda *all_: in_python.append(1) or examine(*all_)
-    )
-    for seed, one in enumerate(expected):
-        assert outcome(CompiledGarbageRules(native.module()), random_acceptor(seed)) == one, seed
-    assert sum(len(one[0]) for one in expected) > 200 and len(in_python) < 700
+def test_garbage_collection_in_c_leaks_no_references() -> None:
+    assert leaked_by(lambda: [garbage_history(module(), seed) for seed in range(300)]) < 20
+
+
+@pytest.mark.extended
+def test_comparison_with_python_catches_each_bug_injected_into_the_c_garbage_collection(tmp_path):
+    library = build_rules(tmp_path, GARBAGE_MUTANTS)
+    cases = [(timer_history, seed) for seed in range(8)]
+    cases += [(garbage_history, seed) for seed in range(1500)]
+    expected = cache(lambda history, seed: history(None, seed))
+
+    def is_caught(index: int) -> bool:
+        library.switch_to(index)
+        return any(history(library, seed) != expected(history, seed) for history, seed in cases)
+
+    assert not is_caught(-1), "without a mutant, there is no difference"
+    assert [mutant for index, mutant in enumerate(GARBAGE_MUTANTS) if not is_caught(index)] == []
 
 
 @pytest.mark.extended
 def test_damaged_registers_and_arguments_do_not_crash_the_garbage_collection_in_c() -> None:
-    rules, rng = CompiledGarbageRules(native.module()), random.Random(1)
+    rules, rng = CompiledGarbageRules(module()), random.Random(1)
     for seed in range(1500):
-        acceptor = random_acceptor(seed)
+        acceptor, timing = random_node(module(), seed)
         stored = acceptor.registers.maps[0]
         damaged = bytearray(stored[b"a"])
         damaged[rng.randrange(min(200, len(damaged)))] = rng.randrange(256)
         stored[b"a"] = bytes(damaged[: rng.choice([None, rng.randrange(200)])])
         with contextlib.suppress(IndexError, struct.error):
-            outcome(rules, acceptor)
-    for place in (None, (), (1, b"a"), (2**70, b"a"), (b"a", 0)):
-        assert rules.expire(acceptor, [place], CONDITIONAL, NOW_MS) == []
-        with pytest.raises((TypeError, ValueError, IndexError, OverflowError)):
-            rules.examine(acceptor, [place], NOW_MS, OLD_BEFORE_MS)
-    assert rules.removable(acceptor, Forget([META_KEY, b"b"], [0, 0], [b"", None])) == []
+            collected(module(), acceptor, timing)
+    for keys in {None: 0}, {b"a": None}, {b"a": 2}, {b"a": -3}, {b"a": 2**70}, {0: b"a"}:
+        assert rules.expire(acceptor, keys, CONDITIONAL, NOW_MS).keys == []
+        with pytest.raises((TypeError, IndexError)):
+            rules.schedule(acceptor, keys, timing)
+    assert rules.forget(acceptor, Forget([META_KEY, b"b"], [0, 0], [b"", None])) == []
     with pytest.raises(ValueError):
-        rules.removable(acceptor, Forget([b"b"], [0], []))
+        rules.forget(acceptor, Forget([b"b"], [0], []))
+    for place, since in (None, bytes(16)), ((2**16, b"a"), bytes(16)), ((0, b"a"), b"short"):
+        with pytest.raises((TypeError, ValueError)):
+            acceptor.timers.start_ttl(place, (since, 0, False))

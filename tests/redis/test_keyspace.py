@@ -7,7 +7,6 @@ from itertools import cycle
 
 import pytest
 
-from dynamo_ray.core.exact.acceptor import Estimate
 from dynamo_ray.redis import store
 from dynamo_ray.redis.commands import cursors, keyspace
 from dynamo_ray.redis.commands.patterns import Pattern
@@ -133,10 +132,13 @@ def test_keys_command_still_lists_a_key_that_one_replica_wrongly_considers_expir
             await redis("SET k 1 EX 100")
             await asyncio.sleep(0.5)
             for server in cluster.nodes.values():
-                started_at = server.node.exact.acceptor.ttl_started_at
-                ((place, right),) = started_at.items()
-                started_at[place] = Estimate(right[0], right[1] - 200_000)
+                timers, maps = server.node.exact.acceptor.timers, server.node.exact.registers.maps
+                (place,) = [
+                    (partition, key) for partition, of in enumerate(maps) for key in of if key
+                ]
+                right = timers.ttl_start(place)
+                timers.start_ttl(place, (right[0], right[1] - 200_000, True))
                 assert await redis("KEYS *") == [b"k"]
-                started_at[place] = right
+                timers.start_ttl(place, right)
 
     run(scenario())

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, groupby
 from operator import itemgetter
-from typing import NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
@@ -41,6 +40,7 @@ from dynamo_ray.core.exact.metadata import (
 )
 from dynamo_ray.core.exact.registers import KeyRef, Registers
 from dynamo_ray.core.exact.registers import Row as Row
+from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -51,15 +51,8 @@ from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
-Removable = tuple[int, bytes, bytes, bytes, int]  # partition, key, promise, last id, version
+Removed = tuple[int, bytes, bytes, int]  # a partition, and the fields of a Watermark
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
-
-
-class Estimate(NamedTuple):
-    """The time at which a value's TTL began, as estimated from the timestamp of its write."""
-
-    since: bytes
-    seen_ms: int
 
 
 class Acceptor:
@@ -84,8 +77,7 @@ class Acceptor:
         """The partitions of other nodes whose registers this node keeps (spare_votes.py)."""
         self.founding: dict[int, tuple[int, int]] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
-        self.ttl_started_at: dict[KeyRef, tuple[bytes, int]] = {}
-        """For each value with a lifetime: the id of the write that set it, and when it was seen."""
+        self.timers = Timers()
         self.wall_offset_ms: int | None = None
         """The wall time minus the monotonic time, or None until it is known."""
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
@@ -311,50 +303,44 @@ class Acceptor:
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
-            self.stop_timing(partition, key)
+            self.timers.stop_ttl((partition, key))
             return 0
-        first = self.ttl_started_at.get((partition, key))
+        first = self.timers.ttl_start((partition, key))
         if first is None or first[0] != since:
-            first = since, now_ms
+            first = since, now_ms, False
             if has_no_margin(content) and not is_new:
                 # After a restart or a transfer, only the wall time tells how much has passed. A
                 # lease is timed from zero instead, because a wrong clock must not shorten it.
                 if self.wall_offset_ms is None:
                     return 0
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
-                first = Estimate(since, min(now_ms, seen_ms))
-            self.ttl_started_at[partition, key] = first
+                first = since, min(now_ms, seen_ms), True
+            self.timers.start_ttl((partition, key), first)
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
         """True if a key's TTL start time is a guess, so other replicas must confirm its expiry."""
-        return type(self.ttl_started_at.get(place)) is Estimate
+        first = self.timers.ttl_start(place)
+        return first is not None and first[2]
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
         """Advance the estimated start of a key's TTL to `seen_ms`. A known start is not changed."""
-        first = self.ttl_started_at.get(place)
-        if type(first) is Estimate:
-            self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
+        since, estimated_ms, is_estimate = self.timers.ttl_start(place) or (b"", 0, False)
+        if is_estimate:
+            self.timers.start_ttl(place, (since, max(estimated_ms, seen_ms), True))
 
-    def stop_timing(self, partition: int, key: bytes) -> None:
-        if self.ttl_started_at:
-            self.ttl_started_at.pop((partition, key), None)
-            if not self.ttl_started_at:
-                self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
+    def forget(self, deletions: list[Row], removed: Iterable[Removed]) -> list[PersistVotes]:
+        """Garbage-collect the Paxos state of some keys. Return the records to log.
 
-    def forget(self, removable: Iterable[Removable]) -> list[PersistVotes]:
-        """Garbage-collect the Paxos state of the `removable` keys. Return the records to log.
-
-        The partition's metadata keeps the keys' highest promise, operation id and version number.
+        Each partition's metadata keeps the highest promise, operation id and version in `removed`.
         """
         rows: list[Row] = []
-        for partition, group in groupby(sorted(removable, key=itemgetter(0)), itemgetter(0)):
-            _, keys, *history = zip(*group, strict=True)
-            rows += [(partition, key, None) for key in keys]
-            meta, removed = self.meta(partition), Watermark(*map(max, history))
-            watermark = meta.watermark.merged(removed)
+        for partition, group in groupby(sorted(removed, key=itemgetter(0)), itemgetter(0)):
+            _, *history = zip(*group, strict=True)
+            meta = self.meta(partition)
+            watermark = meta.watermark.merged(Watermark(*map(max, history)))
             rows.append(self.store(partition, meta._replace(watermark=watermark)))
-        return [self.registers.put(rows)] if rows else []
+        return [self.registers.remove(deletions, rows)] if rows else []
 
     def _vote(
         self,
@@ -383,7 +369,7 @@ class Acceptor:
                 self._promise(place, meta, ballot, encode_register(ballot, accepted, held), rows)
         assert content is None or not ballot or accepted <= promised
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
-        if self.ttl_started_at and self.is_estimated(place):
+        if self.is_estimated(place):
             age_ms = ~age_ms
         watermark = meta.watermark.to_bytes() if accepted == NO_BALLOT else b""
         if meta.cutoff and accepted == NO_BALLOT:  # the key's tombstone may have been removed

@@ -75,6 +75,11 @@ class BulkProposer(Proposer):
     def in_flight(self) -> int:
         return super().in_flight + len(self._in_bulk)
 
+    @property
+    def running_keys(self) -> list[bytes]:
+        """The keys for which a Paxos round is in progress, in no particular order."""
+        return [key for _, key in (*self._rounds, *self._in_bulk)]
+
     def is_running(self, place: KeyRef) -> bool:
         return place in self._rounds or place in self._in_bulk
 

@@ -36,7 +36,7 @@ from dynamo_ray.core.exact.content import (
     pruned,
     remaining_ms,
 )
-from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
+from dynamo_ray.core.exact.metadata import PartitionMeta
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import operation_at
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_request
@@ -168,8 +168,8 @@ def observed_age_ms(acceptor: Acceptor, place: KeyRef, held: Content, now_ms: in
     """Return the elapsed ms of a value's TTL, or None if this node cannot tell when it began."""
     if not held.ttl_ms:
         return 0
-    since, seen_ms = acceptor.ttl_started_at.get(place, (b"", 0))
-    is_observed = since == held.since and seen_ms <= now_ms and not acceptor.is_estimated(place)
+    since, seen_ms, is_estimate = acceptor.timers.ttl_start(place) or (b"", 0, False)
+    is_observed = since == held.since and seen_ms <= now_ms and not is_estimate
     return now_ms - seen_ms if is_observed else None
 
 
@@ -186,6 +186,6 @@ def promise_unlogged(acceptor: Acceptor, place: KeyRef, register: Register, ball
     registers, partition = acceptor.registers, place[0]
     return (
         register.promised < ballot <= acceptor.meta(partition).reserved
-        and (partition, META_KEY) not in registers.pending
+        and partition not in registers.pending
         and registers.promise(place, encode_register(ballot, register.accepted, register.content))
     )

@@ -7,9 +7,9 @@ key may be returned early, and the caller then adds it again.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterator
 
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.registers import KeyRef, Keys
 
 BUCKET_MS = 256
 NEAR_MS = 512 * BUCKET_MS  # buckets that are closer than this have the minimum width
@@ -31,29 +31,31 @@ class DueIndex:
         if due_ms - now_ms >= NEAR_MS:
             coarse = ((due_ms - now_ms) // NEAR_MS).bit_length()
             bucket = bucket >> coarse << coarse
-        if key in self._bucket_of[partition]:
-            self.discard_all([(partition, key)])
+        self.discard(partition, key)
         self._bucket_of[partition][key] = bucket
         self._buckets[bucket][key] = partition
         if bucket < self._first:
             self._first = bucket
 
-    def discard_all(self, places: Iterable[KeyRef]) -> None:
-        partitions, buckets = self._bucket_of, self._buckets
-        for partition, key in places if partitions else ():
-            bucket_of = partitions.get(partition)
-            if bucket_of is None or (bucket := bucket_of.pop(key, None)) is None:
-                continue
-            keys = buckets[bucket]
-            del keys[key]
-            if not keys:
-                del buckets[bucket]
-            if not bucket_of:
-                del partitions[partition]
+    def discard(self, partition: int, key: bytes) -> None:
+        bucket_of = self._bucket_of.get(partition)
+        if bucket_of is None or (bucket := bucket_of.pop(key, None)) is None:
+            return
+        del self._buckets[bucket][key]
+        if not self._buckets[bucket]:
+            del self._buckets[bucket]
+        if not bucket_of:
+            del self._bucket_of[partition]
 
-    def pop_due(self, now_ms: int, most: int) -> list[KeyRef]:
+    def items(self) -> Iterator[tuple[KeyRef, int]]:
+        """Yield each scheduled (partition, key) with its rounded due time in ms."""
+        for bucket, keys in self._buckets.items():
+            for key, partition in keys.items():
+                yield (partition, key), bucket * BUCKET_MS
+
+    def pop_due(self, now_ms: int, most: int) -> Keys:
         """Remove and return up to `most` keys whose time bucket is due, earliest bucket first."""
-        due: list[KeyRef] = []
+        due: Keys = {}
         while self._buckets and self._first * BUCKET_MS <= now_ms and len(due) < most:
             keys = self._buckets.get(self._first)
             if keys is None:
@@ -61,7 +63,7 @@ class DueIndex:
                 continue
             for _ in range(min(len(keys), most - len(due))):
                 key, partition = keys.popitem()
-                due.append((partition, key))
+                due[key] = partition
                 bucket_of = self._bucket_of[partition]
                 del bucket_of[key]
                 if not bucket_of:

@@ -17,18 +17,14 @@ The work runs in short steps that grow with the client load, so that removal kee
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterator
+from collections import Counter, defaultdict
 from operator import itemgetter
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.content import (
-    ID_RETENTION_MS,
-)
+from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.exact.due_index import BUCKET_MS, DueIndex
-from dynamo_ray.core.exact.gc_rules import Garbage
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.gc_rules import Garbage, QueueId, Queues, Timing
+from dynamo_ray.core.exact.registers import Keys
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Wake
@@ -43,8 +39,8 @@ COMPACTION_PAUSE_SHARE = 4  # a partition's compactions are this share of ID_RET
 MAX_PAUSES = 32  # how much longer that pause gets while compactions fail to clear a cutoff
 COMPACTION_KEYS_SHARE = 4  # a compaction lists all keys, so it waits for this share of tombstones
 BUSY_OPERATIONS, BUSY_WINDOW_MS = 500, 1000  # a node is busy with so many operations in this time
+BUSY_STEP_SCALE = 4  # its steps are then this much larger and rarer, which saves messages
 BUSY_PERIOD_SHARE = 32  # it then collects in each partition once in this share of ID_RETENTION_MS
-QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
 class GarbageCollector:
@@ -57,9 +53,8 @@ class GarbageCollector:
         self._remover = remover
         self._ring = ring
         self._unreachable: frozenset[bytes] = frozenset()
-        self._ranks: dict[int, int | None] = {}
-        self._index = DueIndex()
-        self._queues: dict[QueueId, dict[bytes, None]] = {}
+        self._ranks = self._find_ranks()
+        self._queues: Queues = defaultdict(dict)
         self._backoffs: dict[QueueId, tuple[int, int]] = {}  # the end and length of the last pause
         self._compactions: dict[int, tuple[int, int]] = {}
         """For each partition that needs a compaction, the end and length of the pause before it."""
@@ -67,7 +62,7 @@ class GarbageCollector:
         self._to_clear: list[int] = []  # due partitions that only need their cutoff cleared
         self._clearing: int | None = None  # the partition last taken from `_to_clear`
         self._survey_ms = 0
-        self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
+        self._unseen = set(self._ranks)
         """The partitions whose registers must still be indexed."""
         self._walking: tuple[int, list[bytes]] = 0, []
         self._operations = 0
@@ -78,46 +73,49 @@ class GarbageCollector:
         self._now_ms = 0
 
     @property
-    def tracked_keys(self) -> int:
-        return len(self._index) + sum(map(len, self._queues.values()))
+    def queued_keys(self) -> int:
+        return sum(map(len, self._queues.values()))
 
     def on_operations(self, count: int) -> None:
         self._operations += count
         self._window_operations += count
 
     def on_ring(self, ring: Ring) -> None:
-        before, self._ring = self._ring, ring
-        self._ranks.clear()
-        for slot in ring.slots_of(self._me):
-            if self._me not in before.owners(partition := slot // ring.copies):
-                self._unseen.add(partition)
+        self._ring = ring
+        before, self._ranks = self._ranks, self._find_ranks()
+        self._unseen.update(p for p in self._ranks if p not in before)
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if unreachable != self._unreachable:
             self._unreachable, before = unreachable, self._ranks
-            self._ranks = {}
+            self._ranks = self._find_ranks()
             # Where this node has become the first owner, its keys must not wait for another one.
-            self._unseen.update(p for p, rank in before.items() if rank and self._rank(p) == 0)
+            self._unseen.update(p for p, rank in before.items() if rank and self._ranks[p] == 0)
         if now_ms >= self._window_end_ms:
             self._is_busy = self._window_operations >= BUSY_OPERATIONS
             self._window_end_ms, self._window_operations = now_ms + BUSY_WINDOW_MS, 0
+        self._schedule(self._acceptor.registers.take_changed(), self._timing(now_ms))
         return self._step(now_ms) + self._compact(now_ms)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         is_due = self._wake_ms is not None and now_ms + EARLY_MS >= self._wake_ms
         return self._step(now_ms) if is_due else []
 
+    def _timing(self, now_ms: int) -> Timing:
+        old_ms = now_ms + (self._acceptor.wall_offset_ms or 0) - ID_RETENTION_MS
+        period_ms = ID_RETENTION_MS // BUSY_PERIOD_SHARE if self._is_busy else 1
+        return Timing(now_ms, old_ms, ID_RETENTION_MS, self._is_busy, period_ms, self._ranks)
+
     def _step(self, now_ms: int) -> list[Effect]:
-        self._now_ms = now_ms
-        wall_ms = now_ms + (self._acceptor.wall_offset_ms or 0)
-        self._remover.old_before_ms = wall_ms - ID_RETENTION_MS
+        timing, scale = self._timing(now_ms), BUSY_STEP_SCALE if self._is_busy else 1
+        self._now_ms, self._remover.old_before_ms = now_ms, timing.old_before_ms
+        quota, pause_ms = scale * REMOVALS_PER_STEP, scale * PAUSE_MS
         extra, self._operations = REMOVALS_PER_OPERATION * self._operations, 0
         self._back_off()
-        self._schedule(self._acceptor.registers.take_changed())
-        self._schedule(self._walk())
-        max_checks = CHECKS_PER_STEP + 2 * extra
-        due = self._index.pop_due(now_ms, max_checks)
-        self._enqueue(due)
+        self._schedule(self._walk(), timing)
+        max_checks = scale * CHECKS_PER_STEP + 2 * extra
+        if due := self._acceptor.timers.pop_due(now_ms, max_checks):
+            self._remover.rules.enqueue(self._acceptor, due, timing, self._queues)
         has_more = len(due) == max_checks or bool(self._unseen or self._walking[1])
         out: list[Effect] = []
         for kind in Garbage if self._queues else ():
@@ -126,15 +124,17 @@ class GarbageCollector:
             assert 0 <= in_flight <= MAX_IN_FLIGHT
             # Unless clients' operations call for more, wait for the last batch to finish. Otherwise
             # a backlog would fill the queues of busy owners, and clients would time out behind it.
-            if in_flight and self._credit[kind] < REMOVALS_PER_STEP:
+            if in_flight and self._credit[kind] < quota:
                 has_more = True
                 continue
-            most = min(max(REMOVALS_PER_STEP, self._credit.pop(kind)), MAX_IN_FLIGHT - in_flight)
-            if places := self._dequeue(kind, most):
-                out += self._remover.remove(kind, places, self._unreachable, now_ms)
-                has_more |= len(places) == most
-        self._wake_ms = now_ms + PAUSE_MS if has_more else None
-        return [*out, Wake(PAUSE_MS)] if has_more else out
+            most = min(max(quota, self._credit.pop(kind)), MAX_IN_FLIGHT - in_flight)
+            groups = self._dequeue(kind, most)
+            has_more |= sum(map(len, groups.values())) == most
+            for owners, keys in groups.items():
+                nodes = [one for one in owners if one == self._me or one not in self._unreachable]
+                out += self._remover.remove(kind, keys, nodes, now_ms)
+        self._wake_ms = now_ms + pause_ms if has_more else None
+        return [*out, Wake(pause_ms)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
         """Start the compactions that are due.
@@ -189,90 +189,55 @@ class GarbageCollector:
         stored = self._acceptor.registers.maps[partition]
         return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
 
-    def _walk(self) -> list[KeyRef]:
-        """Return the next batch of (partition, key) pairs in a scan of stored keys for garbage."""
-        places: list[KeyRef] = []
-        while len(places) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
+    def _walk(self) -> Keys:
+        """Return the next batch of a scan of all stored keys for garbage."""
+        batch: Keys = {}
+        while len(batch) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
             if not self._walking[1]:
                 partition = self._unseen.pop()
                 self._walking = partition, list(self._acceptor.registers.maps[partition])
             partition, keys = self._walking
-            places += [(partition, key) for key in keys[-CHECKS_PER_STEP:]]
+            batch |= dict.fromkeys(keys[-CHECKS_PER_STEP:], partition)
             del keys[-CHECKS_PER_STEP:]
-        return places
+        return batch
 
-    def _schedule(self, places: Collection[KeyRef]) -> None:
-        index, now_ms = self._index, self._now_ms
-        index.discard_all(places)
-        self._unqueue(places)
-        period_ms = ID_RETENTION_MS // BUSY_PERIOD_SHARE if self._is_busy else 1
-        for partition, key, _, wait_ms, later_ms in self._examine(places):
-            # An owner's turn counts from now at the earliest. Otherwise all owners would begin at
-            # once after a restart, or if their system clocks are skewed.
-            due_ms = now_ms + later_ms + (wait_ms if wait_ms > 0 else 0)
-            index.add(partition, key, due_ms + (partition * BUCKET_MS - due_ms) % period_ms, now_ms)
+    def _schedule(self, changed: Keys, timing: Timing) -> None:
+        if changed:
+            self._unqueue(changed)
+            self._remover.rules.schedule(self._acceptor, changed, timing)
 
-    def _unqueue(self, places: Collection[KeyRef]) -> None:
+    def _unqueue(self, changed: Keys) -> None:
         # These queues stand still while an owner is down, and would keep removed keys for ever.
         queues = {p: keys for (p, kind), keys in self._queues.items() if kind is Garbage.TOMBSTONE}
-        for partition, key in places if queues else ():
+        for key, partition in changed.items() if queues else ():
             if (keys := queues.get(partition)) and keys.pop(key, False) is None and not keys:
                 del self._queues[partition, Garbage.TOMBSTONE]
 
-    def _enqueue(self, places: Collection[KeyRef]) -> None:
-        now_ms = self._now_ms
-        for partition, key, kind, wait_ms, later_ms in self._examine(places):
-            if wait_ms + later_ms > 0:
-                self._index.add(partition, key, now_ms + wait_ms + later_ms, now_ms)
-            else:
-                self._queues.setdefault((partition, kind), {})[key] = None
+    def _find_ranks(self) -> dict[int, int]:
+        """Return {owned partition: this node's index among its reachable owners}."""
+        ring, down = self._ring, self._unreachable - {self._me}
+        owned = [slot // ring.copies for slot in ring.slots_of(self._me)]
+        return {
+            p: [one for one in ring.owners(p) if one not in down].index(self._me) for p in owned
+        }
 
-    def _examine(
-        self, places: Collection[KeyRef]
-    ) -> Iterator[tuple[int, bytes, Garbage, int, int]]:
-        """Yield (partition, key, kind, due_in_ms, extra_wait_ms) for present and future garbage.
-
-        `due_in_ms` is negative if the key is overdue. This node waits `extra_wait_ms` longer, so
-        that another owner can remove the key first.
-        """
-        remover = self._remover
-        found = remover.rules.examine(self._acceptor, places, self._now_ms, remover.old_before_ms)
-        for partition, key, kind, wait_ms, busy_ms in found:
-            if (rank := self._rank(partition)) is None:
-                continue
-            if kind is Garbage.PROMISE:  # due a while after its last change, when it was given up
-                yield partition, key, kind, -ID_RETENTION_MS, ID_RETENTION_MS
-            # The other owners cannot know whether the first is busy. The limit is for writes whose
-            # timestamps are ahead.
-            elif (rank or self._is_busy) and busy_ms <= wait_ms + ID_RETENTION_MS:
-                yield partition, key, kind, busy_ms, rank * ID_RETENTION_MS
-            else:
-                yield partition, key, kind, wait_ms, rank * ID_RETENTION_MS
-
-    def _rank(self, partition: int) -> int | None:
-        """Return this node's index among the partition's reachable owners; None for a non-owner."""
-        if partition not in self._ranks:
-            owners = self._ring.owners(partition)
-            up = [node for node in owners if node == self._me or node not in self._unreachable]
-            self._ranks[partition] = up.index(self._me) if self._me in up else None
-        return self._ranks[partition]
-
-    def _dequeue(self, kind: Garbage, most: int) -> list[KeyRef]:
-        """Dequeue up to `most` keys to garbage-collect, skipping partitions that must wait."""
-        places: list[KeyRef] = []
+    def _dequeue(self, kind: Garbage, most: int) -> dict[tuple[bytes, ...], Keys]:
+        """Dequeue up to `most` keys, grouped by their owners. Skip partitions that must wait."""
+        groups: dict[tuple[bytes, ...], Keys] = defaultdict(dict)
         for id_ in [id_ for id_ in self._queues if id_[1] is kind]:
-            if len(places) >= most:
+            if most == 0:
                 break
             partition = id_[0]
-            if self._rank(partition) is None:
+            if partition not in self._ranks:
                 del self._queues[id_]
             elif self._may_try(id_):
-                keys = self._queues.pop(id_)
-                count = min(len(keys), most - len(places))
-                places += [(partition, keys.popitem()[0]) for _ in range(count)]
-                if keys:
-                    self._queues[id_] = keys  # at the end, so that partitions take turns
-        return places
+                queue = self._queues.pop(id_)
+                keys = queue if len(queue) <= most else [queue.popitem()[0] for _ in range(most)]
+                groups[self._ring.owners(partition)] |= dict.fromkeys(keys, partition)
+                most -= len(keys)
+                if keys is not queue:
+                    self._queues[id_] = queue  # at the end, so that partitions take turns
+        return groups
 
     def _may_try(self, id_: QueueId) -> bool:
         partition, kind = id_

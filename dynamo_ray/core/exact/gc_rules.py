@@ -5,14 +5,16 @@ native/exact/ implements the same rules in C. This module is their specification
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from enum import IntEnum
+from itertools import compress
+from typing import NamedTuple
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Removable
+from dynamo_ray.core.exact.acceptor import Acceptor, Removed
 from dynamo_ray.core.exact.ballots import content_in, split_register
 from dynamo_ray.core.exact.bulk_rules import observed_age_ms, promise_unlogged
 from dynamo_ray.core.exact.content import (
-    LIFETIME,
     decode_content,
     expired,
     has_no_margin,
@@ -20,12 +22,16 @@ from dynamo_ray.core.exact.content import (
     history_of,
     last_write_ms,
     lifetime_end_ms,
+    lifetime_of,
 )
+from dynamo_ray.core.exact.due_index import BUCKET_MS
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.registers import KeyRef, Keys, Row
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.messages.paxos import Forget
 
 SHORT_CONTENT_BYTES = 384  # holds a value of 256 bytes and the ids of two writes
+MAX_WAIT_MS = 1 << 60  # keeps due times within the 64 bits of the timers in C
 
 
 class Garbage(IntEnum):
@@ -42,66 +48,86 @@ class Garbage(IntEnum):
         return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
 
 
-# A key's partition, the key, the kind of garbage that it is or will be, the ms until it is due, and
-# the ms until it is due on a busy node.
-Finding = tuple[int, bytes, Garbage, int, int]
-# A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
-# content. That is the one to accept, or in the steps before, this node's own.
-Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
+class Timing(NamedTuple):
+    """The inputs from which a node computes when to garbage-collect a key."""
+
+    now_ms: int
+    old_before_ms: int  # a tombstone is due if its key's last write was before this wall time
+    turn_ms: int  # how long an owner leaves a key to the owner before it
+    is_busy: bool
+    period_ms: int  # due times are rounded up, so that a partition has one in each such period
+    ranks: dict[int, int]  # by owned partition, this node's index among the reachable owners
+
+
+QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
+Queues = defaultdict[QueueId, dict[bytes, None]]
+
+
+class Tombstones(NamedTuple):
+    """Proposals that delete expired values: the columns of an Accept, and the last write times."""
+
+    keys: list[bytes]
+    partitions: list[int]
+    ballots: list[bytes]
+    contents: list[bytes]
+    bases: list[bytes]
+    written_ms: list[int]
+
+    def where(self, flags: Sequence[bool]) -> Tombstones:
+        """Return the proposals whose flag is true."""
+        return Tombstones._make([*compress(column, flags)] for column in self)
 
 
 class GarbageRules:
-    def examine(
-        self, acceptor: Acceptor, places: Iterable[KeyRef], now_ms: int, old_before_ms: int
-    ) -> list[Finding]:
-        """Return the keys to garbage-collect, each with its delay. Stop unneeded TTL timers.
+    def schedule(self, acceptor: Acceptor, keys: Keys, timing: Timing) -> None:
+        """Set, move or cancel the garbage collection time of keys that have changed."""
+        for place in zip(keys.values(), keys, strict=True):
+            if found := _examine(acceptor, place, timing):
+                _, wait_ms, later_ms = found
+                # An owner's turn counts from now at the earliest. Otherwise all owners would begin
+                # at once after a restart, or if their system clocks are skewed.
+                due_ms = timing.now_ms + max(wait_ms, 0) + later_ms
+                due_ms += (place[0] * BUCKET_MS - due_ms) % timing.period_ms
+                acceptor.timers.schedule(place, due_ms, timing.now_ms)
+            else:
+                acceptor.timers.unschedule(place)
 
-        A tombstone is due if written before the wall time `old_before_ms`. To save work, a busy
-        node also postpones collecting small expired values until they are that old.
-        """
-        maps, timers, found = acceptor.registers.maps, acceptor.ttl_started_at, list[Finding]()
-        for partition, key in places:
-            if key != META_KEY and (register := maps[partition].get(key)):
-                content = content_in(register)
-                if not content:
-                    found.append((partition, key, Garbage.PROMISE, 0, 0))
-                elif not content[0]:
-                    wait_ms = last_write_ms(content) + 1 - old_before_ms
-                    found.append((partition, key, Garbage.TOMBSTONE, wait_ms, wait_ms))
-                elif ttl_ms := LIFETIME.unpack_from(content)[0]:
-                    age_ms = acceptor.age_ms(partition, key, content, now_ms)
-                    wait_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
-                    busy_ms = wait_ms
-                    if len(content) <= SHORT_CONTENT_BYTES:
-                        busy_ms = max(wait_ms, last_write_ms(content) + 1 - old_before_ms)
-                    found.append((partition, key, Garbage.EXPIRED, wait_ms, busy_ms))
-                    continue
-            if timers:
-                acceptor.stop_timing(partition, key)
-        return found
+    def enqueue(self, acceptor: Acceptor, keys: Keys, timing: Timing, queues: Queues) -> None:
+        """Queue keys whose timers have fired for removal, or reschedule them if it is too early."""
+        now_ms = timing.now_ms
+        for place in zip(keys.values(), keys, strict=True):
+            if found := _examine(acceptor, place, timing):
+                kind, wait_ms, later_ms = found
+                if wait_ms + later_ms > 0:
+                    acceptor.timers.schedule(place, now_ms + wait_ms + later_ms, now_ms)
+                else:
+                    queues[place[0], kind][place[1]] = None
 
-    def expire(
-        self, acceptor: Acceptor, places: Sequence[KeyRef], conditional: bytes, now_ms: int
-    ) -> list[Item]:
+    def expire(self, acceptor: Acceptor, keys: Keys, conditional: bytes, now_ms: int) -> Tombstones:
         """Return Paxos proposals that replace expired values with tombstones.
 
         A value counts as expired only if its whole TTL has passed on this node's own timer. The
         proposals skip the prepare phase (bulk_rules.py); `conditional` is their ballots' suffix.
         """
-        items: list[Item] = []
-        for place in places:
+        proposals = Tombstones([], [], [], [], [], [])
+        for place in zip(keys.values(), keys, strict=True):
             if not acceptor.votes_for(place[0]):
                 continue
             register, ids = acceptor.register(*place), acceptor.meta(place[0]).acceptor_ids
             held, ballot = decode_content(register.content), ids + conditional
             is_expired = held.is_expired(observed_age_ms(acceptor, place, held, now_ms) or 0)
             if is_expired and promise_unlogged(acceptor, place, register, ballot):
-                items.append((place, ids, ballot, register.accepted, expired(held).to_bytes()))
-        return items
+                proposals.keys.append(place[1])
+                proposals.partitions.append(place[0])
+                proposals.ballots.append(ballot)
+                proposals.contents.append(expired(held).to_bytes())
+                proposals.bases.append(register.accepted)
+                proposals.written_ms.append(last_write_ms(register.content))
+        return proposals
 
-    def removable(self, acceptor: Acceptor, message: Forget) -> list[Removable]:
-        """Return the keys in a removal request that have no value and were not written since."""
-        found: list[Removable] = []
+    def forget(self, acceptor: Acceptor, message: Forget) -> list[PersistVotes]:
+        """Remove the given tombstones, unless they were overwritten. Return the records to log."""
+        deletions, removed = list[Row](), list[Removed]()
         rows = zip(message.partitions, message.keys, message.ballots, strict=True)
         for partition, key, ballot in rows:
             encoded = acceptor.registers.maps[partition].get(key)
@@ -109,5 +135,33 @@ class GarbageRules:
                 continue
             promised, accepted, content = split_register(encoded)
             if accepted == ballot and not has_value(content):
-                found.append((partition, key, promised, *history_of(content)))
-        return found
+                deletions.append((partition, key, None))
+                removed.append((partition, promised, *history_of(content)))
+        return acceptor.forget(deletions, removed)
+
+
+def _examine(acceptor: Acceptor, place: KeyRef, timing: Timing) -> tuple[Garbage, int, int] | None:
+    """Return (kind, ms until due, extra ms) if a key is or will be garbage. Update its TTL timer.
+
+    The first time is negative if the key is overdue. This node waits for the extra time as well,
+    so that another owner can remove the key first.
+    """
+    partition, key = place
+    register = None if key == META_KEY else acceptor.registers.maps[partition].get(key)
+    content = content_in(register) if register else b""
+    age_ms = acceptor.age_ms(partition, key, content, timing.now_ms)
+    (ttl_ms, _), rank, turn_ms = lifetime_of(content), timing.ranks.get(partition), timing.turn_ms
+    if not register or rank is None or (has_value(content) and not ttl_ms):
+        return None
+    if not content:  # due a while after its last change, when the round has been given up
+        return Garbage.PROMISE, -turn_ms, turn_ms
+    old_ms = min(last_write_ms(content) + 1 - timing.old_before_ms, MAX_WAIT_MS)
+    if not ttl_ms:
+        return Garbage.TOMBSTONE, old_ms, rank * turn_ms
+    wait_ms = min(lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms, MAX_WAIT_MS)
+    # A busy node keeps a small value until its tombstone would be due too. The other owners cannot
+    # know whether the first is busy. The upper limit is for writes whose timestamps are ahead.
+    may_postpone = (rank or timing.is_busy) and len(content) <= SHORT_CONTENT_BYTES
+    if may_postpone and wait_ms < old_ms <= wait_ms + turn_ms:
+        wait_ms = old_ms
+    return Garbage.EXPIRED, wait_ms, rank * turn_ms

@@ -14,6 +14,7 @@ from typing import TypeGuard, assert_never
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.bulk import BulkProposer
+from dynamo_ray.core.exact.bulk_rules import BulkRules
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
@@ -21,6 +22,7 @@ from dynamo_ray.core.exact.gc_rules import GarbageRules
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
+from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.slots import Placement
@@ -98,10 +100,17 @@ class ExactOwner:
     @property
     def tracked_keys(self) -> int:
         """The number of keys that are scheduled for garbage collection."""
-        return self._gc.tracked_keys
+        return self.acceptor.timers.scheduled + self.queued_keys
 
-    def use_gc_rules(self, rules: GarbageRules) -> None:
-        self._remover.rules = rules
+    @property
+    def queued_keys(self) -> int:
+        """The number of keys that are due for garbage collection and wait for a Paxos round."""
+        return self._gc.queued_keys
+
+    def use_rules(self, bulk: BulkRules, garbage: GarbageRules, timers: Timers) -> None:
+        """Switch to the C implementation of the per-key rules, and to its (empty) `timers`."""
+        self.acceptor.timers.copy_to(timers)
+        self.proposer.rules, self._remover.rules, self.acceptor.timers = bulk, garbage, timers
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._recovery.accept_loss(partitions)
@@ -234,7 +243,7 @@ class ExactOwner:
             case ListBallots() | SetCutoff():
                 return self.compactor.on_request(to, message)
             case Forget():
-                out = self.acceptor.forget(self._remover.rules.removable(self.acceptor, message))
+                out = self._remover.rules.forget(self.acceptor, message)
                 return [*out, *self.registers.reply_after_all(to, Forgotten())]
         assert_never(message)
 

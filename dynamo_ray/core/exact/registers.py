@@ -16,31 +16,31 @@ from dynamo_ray.core.messages.unions import NodeReply
 ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
 KeyRef = tuple[int, bytes]  # partition and key
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
-# The partitions, keys and registers of some rows, their KeyRefs, and the registers they replaced.
-Swapped = tuple[list[int], list[bytes], list[bytes | None], list[KeyRef], list[bytes | None]]
+Keys = dict[bytes, int]  # an ordered set of keys, each with its partition
+# The partitions, keys and registers of some rows, and the registers that they replaced.
+Swapped = tuple[list[int], list[bytes], list[bytes | None], list[bytes | None]]
 
 
 def swap_registers(
     maps: list[dict[bytes, bytes]],
     rows: list[Row],
-    pending: dict[KeyRef, int],
-    changed: dict[KeyRef, None],
+    pending: dict[bytes | int, int],
+    changed: Keys,
     position: int,
 ) -> Swapped:
     """Replace the Paxos state of some keys in `maps`, and return their new and old states.
 
     Adds the keys to `changed`, and notes in `pending` that they await the fsync of log `position`.
     """
-    swapped: Swapped = [], [], [], [], []
-    partitions, keys, registers, refs, before = swapped
+    swapped: Swapped = [], [], [], []
+    partitions, keys, registers, before = swapped
     for partition, key, register in rows:
-        stored, ref = maps[partition], (partition, key)
+        stored = maps[partition]
         partitions.append(partition)
         keys.append(key)
         registers.append(register)
-        refs.append(ref)
         before.append(stored.get(key))
-        pending[ref], changed[ref] = position, None
+        pending[key or partition], changed[key] = position, partition
         if register is None:
             stored.pop(key, None)
         else:
@@ -54,34 +54,48 @@ class Registers:
         self.swap: Callable[..., Swapped] = swap_registers  # or its equivalent in C
         self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
-        self.changed: dict[KeyRef, None] = {}
-        """The registers that the garbage collector must look at again, as an ordered set."""
+        self.changed: Keys = {}
+        """The keys that the garbage collector must look at again."""
         self.awaited: dict[int, dict[bytes, int]] = {}
         """By partition, the keys for whose next change a client waits, and their versions."""
         self.touched: dict[KeyRef, None] = {}
         """The awaited keys whose registers have changed, as an ordered set."""
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
-        self._is_torn = False
-        self.pending: dict[KeyRef, int] = {}
-        """The log position of each register's last change, until that change is fsynced."""
-        self._queue: deque[tuple[int, list[KeyRef], list[bytes | None]]] = deque()
+        self.is_torn = False
+        """Whether a failed append may still be in the log."""
+        self.pending: dict[bytes | int, int] = {}
+        """The log position of each unsynced change: by key, or for metadata by partition."""
+        self._queue: deque[tuple[int, list[int], list[bytes], list[bytes | None]]] = deque()
         self._waiting: list[tuple[int, Reply]] = []
 
     def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""
         self._position += 1
-        partitions, keys, states, refs, before = self.swap(
+        partitions, keys, states, before = self.swap(
             self.maps, rows, self.pending, self.changed, self._position
         )
-        for partition, key in refs if self._watched or self.awaited else ():
+        for partition, key in (
+            zip(partitions, keys, strict=True) if self._watched or self.awaited else ()
+        ):
             if partition in self._watched:
                 self._watched[partition][key] = None
             if partition in self.awaited and key in self.awaited[partition]:
                 self.touched[partition, key] = None
         self.on_changed(partitions, keys)
-        self._queue.append((self._position, refs, before))
+        self._queue.append((self._position, partitions, keys, before))
         return PersistVotes(self._position, partitions, keys, states)
+
+    def remove(self, deletions: list[Row], watermarks: list[Row]) -> PersistVotes:
+        """Like `put`, for garbage-collected keys and the metadata with their new GC watermarks.
+
+        Requests for other keys need not wait for this fsync: a watermark that is too high is safe.
+        """
+        synced = {partition for partition, _, _ in watermarks if partition not in self.pending}
+        record = self.put(deletions + watermarks)
+        for partition in synced:
+            del self.pending[partition]
+        return record
 
     def promise(self, ref: KeyRef, register: bytes) -> bool:
         """Store a key's new Paxos promise in memory only, to avoid a write to the log.
@@ -91,13 +105,13 @@ class Registers:
         partition, key = ref
         # The promise must be logged if the key has an unsynced record, or if a failed append is
         # still in the log: a restart could then revive an accept with a lower ballot.
-        if ref in self.pending or self._is_torn:
+        if key in self.pending or self.is_torn:
             return False
-        self.maps[partition][key], self.changed[ref] = register, None
+        self.maps[partition][key], self.changed[key] = register, partition
         self.on_changed((partition,), (key,))
         return True
 
-    def take_changed(self) -> dict[KeyRef, None]:
+    def take_changed(self) -> Keys:
         changed, self.changed = self.changed, {}
         return changed
 
@@ -119,7 +133,7 @@ class Registers:
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """
         pending = self.pending
-        after = max([pending.get(ref, 0) for ref in refs], default=0) if pending else 0
+        after = max([pending.get(key or p, 0) for p, key in refs], default=0) if pending else 0
         reply = Reply(to, message)
         if not after:
             return [reply]
@@ -139,17 +153,19 @@ class Registers:
 
     def on_synced(self, position: int) -> list[Reply]:
         assert position <= self._position
-        self._is_torn = False
+        self.is_torn = False
         if position == self._position:  # the usual case with few clients
             due = [reply for _, reply in self._waiting]
             for unsynced in self._queue, self.pending, self._waiting:
                 unsynced.clear()
             return due
+        pending = self.pending
         while self._queue and self._queue[0][0] <= position:
-            at, refs, _ = self._queue.popleft()
-            for place in refs:
-                if self.pending.get(place) == at:
-                    del self.pending[place]
+            at, partitions, keys, _ = self._queue.popleft()
+            names: Sequence[bytes | int] = keys if all(keys) else [*keys, *set(partitions)]
+            for name in names:
+                if (last := pending.pop(name, at)) != at:
+                    pending[name] = last
         due = [reply for after, reply in self._waiting if after <= position]
         self._waiting = [one for one in self._waiting if one[0] > position]
         assert self._queue or not (self.pending or self._waiting), "nothing waits in vain"
@@ -162,11 +178,11 @@ class Registers:
         that were waiting for the fsync and are now invalid, and the partitions that were affected.
         """
         touched: dict[int, None] = {}
-        self._is_torn = not cut_back
+        self.is_torn = not cut_back
         while self._queue:
-            _, refs, replaced = self._queue.pop()
-            for (partition, key), before in zip(refs[::-1], replaced[::-1], strict=True):
-                touched[partition] = self.changed[partition, key] = None
+            _, partitions, keys, replaced = self._queue.pop()
+            for partition, key, before in reversed([*zip(partitions, keys, replaced, strict=True)]):
+                touched[partition], self.changed[key] = None, partition
                 if partition in self._watched:
                     self._watched[partition][key] = None
                 if before is None:

@@ -21,14 +21,18 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content, expired, has_value, last_write_ms
-from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Item
+from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Tombstones
 from dynamo_ray.core.exact.proposer import PaxosPhase, latest_content
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.registers import KeyRef, Keys
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import Accept, Accepted, Forget, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+
+# A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
+# content. That is the one to accept, or in the steps before, this node's own.
+Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
 
 
 class PaxosBatch:
@@ -68,10 +72,14 @@ class ExpiryRound:
 
     kind = Garbage.EXPIRED
     nodes: Sequence[bytes]
-    items: list[Item]
+    tombstones: Tombstones
     waits_for: set[bytes]
     replies: set[bytes] = field(default_factory=set)  # the owners that have voted
-    refused: set[KeyRef] = field(default_factory=set)  # by any of them
+    refused: Keys = field(default_factory=dict)  # by any of them
+
+    def unrefused(self) -> Tombstones:
+        sent = self.tombstones
+        return sent.where([key not in self.refused for key in sent.keys]) if self.refused else sent
 
 
 Round = PaxosBatch | ExpiryRound
@@ -89,7 +97,7 @@ class Remover:
         self._page_bytes = page_bytes
         self._batches: dict[int, PaxosBatch] = {}  # by the id of the request
         self._expiries: dict[bytes, ExpiryRound] = {}  # by `Accept.following`
-        self._running: set[KeyRef] = set()
+        self._running: Keys = {}
         self.in_flight: Counter[Garbage] = Counter()
         self._outcomes: dict[tuple[int, Garbage], bool] = {}
         self._cutoffs: dict[int, bytes] = {}  # of each partition's last compaction with repairs
@@ -124,40 +132,31 @@ class Remover:
     def on_ring(self, ring: Ring) -> None:
         """Abandon all garbage-removal Paxos rounds, as the keys' owners may have changed."""
         self._ring = ring
-        self._acceptor.registers.changed.update(dict.fromkeys(sorted(self._running)))
+        self._acceptor.registers.changed.update(self._running)
         self._batches.clear()
         self._expiries.clear()
         self._running.clear()
         self.in_flight.clear()
 
-    def remove(
-        self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
-    ) -> list[Effect]:
-        """Start to garbage-collect one `kind` of Paxos state at these (partition, key) pairs."""
+    def remove(self, kind: Garbage, keys: Keys, nodes: list[bytes], now_ms: int) -> list[Effect]:
+        """Start to garbage-collect one `kind` of Paxos state, with the reachable owners `nodes`."""
+        acceptor, proposer, out = self._acceptor, self._proposer, list[Effect]()
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
-            partitions, keys = zip(*places, strict=True)
-            message = Forget(keys, partitions, [NO_BALLOT] * len(places))
-            return [*self._acceptor.forget(self.rules.removable(self._acceptor, message))]
-        by_partition: dict[int, list[KeyRef]] = {}
-        for place in places:
-            if self._proposer.is_running(place):
-                self._acceptor.registers.changed[place] = None
-            elif place not in self._running:
-                by_partition.setdefault(place[0], []).append(place)
-        groups: dict[tuple[tuple[bytes, ...], PaxosPhase | None], list[Item]] = {}
-        for partition, of_partition in by_partition.items():
-            owners = self._ring.owners(partition)
-            for step, items in self._first_steps(kind, partition, of_partition, now_ms):
-                groups.setdefault((owners, step), []).extend(items)
-        out: list[Effect] = []
-        for (owners, step), items in groups.items():
-            self._running.update([item[0] for item in items])
+            message = Forget(list(keys), list(keys.values()), [NO_BALLOT] * len(keys))
+            return [*self.rules.forget(acceptor, message)]
+        in_use = keys.keys() & proposer.running_keys | keys.keys() & self._running.keys()
+        for key in sorted(in_use):
+            acceptor.registers.changed[key] = keys.pop(key)
+        if kind is Garbage.EXPIRED and proposer.is_enabled and proposer.quorum == 2:
+            tombstones = self.rules.expire(acceptor, keys, proposer.next_ballot(b""), now_ms)
+            out += self._begin_expiry(nodes, tombstones)
+            if len(tombstones.keys) == len(keys):
+                return out
+        places = [(partition, key) for key, partition in keys.items() if key not in self._running]
+        for step, items in self._first_steps(kind, places, now_ms).items():
+            self._running.update(_keys_of(items))
             self.in_flight[kind] += len(items)
-            nodes = [node for node in owners if node == self._me or node not in unreachable]
-            if step is None:
-                out += self._begin_expiry(nodes, items)
-            else:
-                out += self._send(kind, step, nodes, items)
+            out += self._send(kind, step, nodes, items)
         return out
 
     def has_sent(self, request: Accept) -> bool:
@@ -169,46 +168,55 @@ class Remover:
         expiry.waits_for.remove(node)
         if isinstance(reply, Accepted):
             expiry.replies.add(node)
-            expiry.refused.update(
-                (request.partitions[at], request.keys[at]) for at in reply.refused
-            )
+            expiry.refused |= {request.keys[at]: request.partitions[at] for at in reply.refused}
             self._proposer.on_promised(max(reply.promised, default=NO_BALLOT))
             if len(expiry.replies) == 1:
                 out += self._vote_too(expiry, request.following)
         if node == self._me or not (expiry.waits_for or expiry.replies):
-            self._end(expiry, expiry.items, has_failed=self._me not in expiry.replies)
+            keys = dict(zip(expiry.tombstones.keys, expiry.tombstones.partitions, strict=True))
+            self._release(expiry.kind, keys, has_failed=self._me not in expiry.replies)
         if not expiry.waits_for:
             del self._expiries[request.following]
             if len(expiry.replies) >= self._owners_to_forget:
-                out += self._forget_old(expiry, _without(expiry.items, expiry.refused))
+                old = expiry.unrefused()
+                if max(old.written_ms, default=0) >= self.old_before_ms:
+                    old = old.where([ms < self.old_before_ms for ms in old.written_ms])
+                out += self._send_forget(expiry, Forget(old.keys, old.partitions, old.ballots))
         return out
 
-    def _begin_expiry(self, nodes: Sequence[bytes], items: list[Item]) -> list[Effect]:
-        out: list[Effect] = []
+    def _begin_expiry(self, nodes: Sequence[bytes], tombstones: Tombstones) -> list[Effect]:
+        keys, count = tombstones.keys, len(tombstones.keys)
+        if count > 1 and sum(map(len, keys + tombstones.contents)) > self._page_bytes:
+            first = Tombstones._make(column[: count // 2] for column in tombstones)
+            second = Tombstones._make(column[count // 2 :] for column in tombstones)
+            return self._begin_expiry(nodes, first) + self._begin_expiry(nodes, second)
+        if not keys:
+            return []
         others = [node for node in nodes if node != self._me]
         assert others, "the collector waits for a majority"
-        for page in self._pages(items, has_contents=True):
-            accept = _accept_for(page, self._proposer.next_ballot(b""), is_conditional=True)
-            self._expiries[accept.following] = ExpiryRound(nodes, page, set(others))
-            out += [Send(node, accept) for node in others]
-        return out
+        self._running.update(zip(keys, tombstones.partitions, strict=True))
+        self.in_flight[Garbage.EXPIRED] += count
+        accept = Accept(self._proposer.next_ballot(b""), *tombstones[:5])
+        self._expiries[accept.following] = ExpiryRound(nodes, tombstones, set(others))
+        return [Send(node, accept) for node in others]
 
     def _vote_too(self, expiry: ExpiryRound, following: bytes) -> list[Effect]:
         """Accept proposed tombstones on this node, now that another replica has accepted them.
 
         Keys that the other replica refused start again with a Paxos prepare.
         """
-        disputed = [
-            (place, ids, NO_BALLOT, *self._acceptor.register(*place)[1:])
-            for place, ids, _, _, _ in (expiry.items if expiry.refused else ())
-            if place in expiry.refused
-        ]
+        disputed = [self._own_item(partition, key) for key, partition in expiry.refused.items()]
         out = self._prepare(expiry, disputed)
-        expiry.items = _without(expiry.items, expiry.refused)
-        if expiry.items:
+        expiry.tombstones = own = expiry.unrefused()
+        if own.keys:
             expiry.waits_for.add(self._me)
-            out.append(Send(self._me, _accept_for(expiry.items, following, is_conditional=False)))
+            out.append(Send(self._me, Accept(following, *own[:4], [None] * len(own.keys))))
         return out
+
+    def _own_item(self, partition: int, key: bytes) -> Item:
+        _, accepted, content = self._acceptor.register(partition, key)
+        ids = self._acceptor.meta(partition).acceptor_ids
+        return (partition, key), ids, NO_BALLOT, accepted, content
 
     def on_peer(self, node: bytes, request: NodeRequest, reply: PeerResult) -> list[Effect]:
         batch = self._batches.get(id(request))
@@ -225,7 +233,7 @@ class Remover:
         out = [] if batch.is_decided else self._decide(batch)
         if batch.step is PaxosPhase.ACCEPTING and not batch.waits_for:
             items = [batch.items[row] for row in batch.granted(self._me, self._owners_to_forget)]
-            out += self._forget_old(batch, items)
+            out += self._forget(batch, [(one[0], one[2]) for one in items if self.is_old(one[4])])
         return out
 
     @property
@@ -234,37 +242,30 @@ class Remover:
         return self._ring.copies
 
     def _first_steps(
-        self, kind: Garbage, partition: int, places: list[KeyRef], now_ms: int
-    ) -> list[tuple[PaxosPhase | None, list[Item]]]:
-        """Group keys by the Paxos phase that starts their garbage collection.
-
-        The phase is None for expired values that a conditional accept can delete (ExpiryRound).
-        """
-        acceptor, proposer, tombstones = self._acceptor, self._proposer, list[Item]()
-        if kind is Garbage.EXPIRED and proposer.is_enabled and proposer.quorum == 2:
-            tombstones = self.rules.expire(acceptor, places, proposer.next_ballot(b""), now_ms)
-            if len(tombstones) == len(places):
-                return [(None, tombstones)]
-            places = sorted(set(places).difference([item[0] for item in tombstones]))
-        ids = acceptor.meta(partition).acceptor_ids
+        self, kind: Garbage, places: list[KeyRef], now_ms: int
+    ) -> dict[PaxosPhase, list[Item]]:
+        """Group keys by the Paxos phase that starts their garbage collection."""
+        acceptor, proposer = self._acceptor, self._proposer
         reads, prepares, accepts = list[Item](), list[Item](), list[Item]()
-        ballot = proposer.next_ballot(ids) if kind is Garbage.EXPIRED else NO_BALLOT
+        suffix = proposer.next_ballot(b"")
         for place in places:
-            _, accepted, content = acceptor.register(*place)
+            _, ids, _, accepted, content = self._own_item(*place)
             if kind is Garbage.TOMBSTONE and self.is_old(content):
                 proposer.take_prepared(place, accepted, ids)
                 reads.append((place, ids, NO_BALLOT, accepted, content))
                 continue
             held, age_ms = decode_content(content), acceptor.age_ms(*place, content, now_ms)
             if kind is Garbage.TOMBSTONE or not held.is_expired(age_ms):
-                acceptor.registers.changed[place] = None
+                acceptor.registers.changed[place[1]] = place[0]
             elif prepared := proposer.take_prepared(place, accepted, ids):
                 accepts.append((place, ids, prepared, accepted, expired(held).to_bytes()))
             else:
-                prepares.append((place, ids, ballot, accepted, content))
-        phases = None, PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
-        groups = zip(phases, (tombstones, reads, prepares, accepts), strict=True)
-        return [one for one in groups if one[1]]
+                prepares.append((place, ids, ids + suffix, accepted, content))
+        return {
+            PaxosPhase.READING: reads,
+            PaxosPhase.PREPARING: prepares,
+            PaxosPhase.ACCEPTING: accepts,
+        }
 
     def is_old(self, content: bytes) -> bool:
         """True if `content` is a tombstone whose last write is too old for a client to retry."""
@@ -360,40 +361,36 @@ class Remover:
             items.append((place, ids, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 
-    def _forget_old(self, batch: Round, items: list[Item]) -> list[Effect]:
-        return self._forget(batch, [(item[0], item[2]) for item in items if self.is_old(item[4])])
+    def _forget(self, batch: PaxosBatch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
+        keys, partitions = [place[1] for place, _ in rows], [place[0] for place, _ in rows]
+        return self._send_forget(batch, Forget(keys, partitions, [ballot for _, ballot in rows]))
 
-    def _forget(self, batch: Round, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
-        if not rows:
+    def _send_forget(self, batch: Round, message: Forget) -> list[Effect]:
+        if not message.keys:
             return []
         assert len(batch.replies) >= self._ring.copies, "every owner has the tombstones"
-        keys, partitions = [place[1] for place, _ in rows], [place[0] for place, _ in rows]
-        message = Forget(keys, partitions, [ballot for _, ballot in rows])
         return [Send(node, message) for node in batch.nodes]
 
-    def _end(self, batch: Round, items: Iterable[Item], has_failed: bool) -> None:
-        places = [item[0] for item in items]
+    def _end(self, batch: PaxosBatch, items: Iterable[Item], has_failed: bool) -> None:
         if batch.kind is Garbage.DISPUTED:
-            self._repaired += [(*place, not has_failed) for place in places]
-            return
-        self._running.difference_update(places)
-        self.in_flight[batch.kind] -= len(places)
-        assert self.in_flight[batch.kind] >= 0
-        self._acceptor.registers.changed.update(dict.fromkeys(places))
-        for partition in {partition for partition, _ in places}:
-            id_ = partition, batch.kind
+            self._repaired += [(*item[0], not has_failed) for item in items]
+        else:
+            self._release(batch.kind, _keys_of(items), has_failed)
+
+    def _release(self, kind: Garbage, keys: Keys, has_failed: bool) -> None:
+        """Give keys whose Paxos round has ended back to the garbage collector."""
+        for key in keys:
+            del self._running[key]
+        self.in_flight[kind] -= len(keys)
+        assert self.in_flight[kind] >= 0
+        self._acceptor.registers.changed.update(keys)
+        for partition in set(keys.values()):
+            id_ = partition, kind
             self._outcomes[id_] = has_failed and self._outcomes.get(id_, True)
 
 
-def _accept_for(items: list[Item], following: bytes, is_conditional: bool) -> Accept:
-    places, _, ballots, accepted, contents = zip(*items, strict=True)
-    partitions, keys = zip(*places, strict=True)
-    bases = accepted if is_conditional else [None] * len(items)
-    return Accept(following, keys, partitions, ballots, contents, bases)
-
-
-def _without(items: list[Item], places: set[KeyRef]) -> list[Item]:
-    return [item for item in items if item[0] not in places] if places else items
+def _keys_of(items: Iterable[Item]) -> Keys:
+    return {key: partition for (partition, key), *_ in items}
 
 
 def _is_too_long(reply: PeerResult) -> bool:

@@ -70,7 +70,7 @@ def _is_valid_accept(request: Accept) -> bool:
     columns = request.keys, request.partitions, request.ballots, request.contents, request.bases
     return (
         len({*map(len, columns)}) == 1
-        and all(request.keys)
+        and all(key and isinstance(key, bytes) for key in request.keys)
         and all(map(_is_valid_content, request.contents))
         and len(request.following) == BALLOT_TAIL_BYTES
         and all(ballot[-BALLOT_TAIL_BYTES:] < request.following for ballot in request.ballots)

@@ -14,8 +14,7 @@ from dynamo_ray.core.replica.replica import Replica
 KEY_OVERHEAD = 140  # in a dict
 PUT_ID_OVERHEAD = 200
 HINT_OVERHEAD = 200
-TIMER_OVERHEAD = 280  # of an exact key that has a lifetime
-DUE_OVERHEAD = 170  # of an exact key that has a lifetime, or is a tombstone
+DUE_OVERHEAD = 100  # of an exact key that is queued for removal
 TREE_OVERHEAD = 18_000
 HARD_LIMIT = 1.25
 RESUME_RATIO = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
@@ -32,8 +31,7 @@ def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
     else:  # the C tables are much more compact and report their own size
         held = sum(of.__sizeof__() for of in (*maps, *registers))
     if exact is not None:
-        held += TIMER_OVERHEAD * len(exact.acceptor.ttl_started_at)
-        held += DUE_OVERHEAD * exact.tracked_keys
+        held += exact.acceptor.timers.memory + DUE_OVERHEAD * exact.queued_keys
     put_ids = sum(
         PUT_ID_OVERHEAD * len(of) if isinstance(of, dict) else of.__sizeof__()
         for of in replica.puts.generations

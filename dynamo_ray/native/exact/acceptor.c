@@ -9,9 +9,10 @@ int as_slice(PyObject *bytes, void *slice) {
 int as_acceptor(PyObject *tuple, void *acceptor) {
     Acceptor *to = acceptor;
     PyTypeObject *dict = &PyDict_Type;
-    return PyArg_ParseTuple(tuple, "OO!OO!OO!O!O!", &to->maps, dict, &to->pending, &to->promise,
-                            dict, &to->voting, &to->closed, dict, &to->metadata, dict,
-                            &to->least_promised, dict, &to->ttl_started_at);
+    to->absent.map = NULL;
+    return PyArg_ParseTuple(tuple, "O!O!O!pO!OO!O!O!", &PyList_Type, &to->maps, dict, &to->pending,
+                            dict, &to->changed, &to->is_torn, dict, &to->voting, &to->closed, dict,
+                            &to->metadata, dict, &to->least_promised, &TimersType, &to->timers);
 }
 
 Py_ssize_t row_count(PyObject *columns) {
@@ -32,32 +33,55 @@ bool take_ballot(Slice *rest, Slice *ballot) {
     return true;
 }
 
-/* Read a PartitionMeta. The GC watermark's promise becomes that of a key without a register. */
-static bool read_meta(PyObject *meta, KeyState *state) {
-    PyObject *voting_as;
-    Slice id;
-    unsigned long long version;
-    if (!PyArg_ParseTuple(meta, "O&O(O&O&K)O&O&", as_slice, &state->acceptor_ids, &voting_as,
-                          as_slice, &state->promised, as_slice, &id, &version, as_slice,
-                          &state->reserved, as_slice, &state->cutoff))
-        return false;
-    state->watermark = (Content){.version = version, .since = NO_ID, .forgotten = id.ptr};
-    return id.size == OPERATION_ID_SIZE;
+static bool is_tuple_of(PyObject *object, Py_ssize_t size) {
+    return object != NULL && PyTuple_Check(object) && PyTuple_GET_SIZE(object) == size;
 }
 
-bool read_key(const Acceptor *acceptor, PyObject *partition, PyObject *key, KeyState *state) {
-    Slice least;
-    *state = (KeyState){0};
-    if (!PyLong_Check(partition) || !PyBytes_Check(key) || PyBytes_GET_SIZE(key) == 0) return false;
+/* Read a PartitionMeta. The GC watermark's promise becomes that of a key without a register. */
+static bool read_meta(PyObject *meta, KeyState *state) {
+    enum { IDS, VOTING_AS, WATERMARK, RESERVED, CUTOFF, META_FIELDS };
+    enum { PROMISED, ID, VERSION, WATERMARK_FIELDS };
+    PyObject *mark = is_tuple_of(meta, META_FIELDS) ? PyTuple_GET_ITEM(meta, WATERMARK) : NULL;
+    Slice id;
+    if (!is_tuple_of(mark, WATERMARK_FIELDS) || !read_slice(PyTuple_GET_ITEM(mark, ID), &id))
+        return false;
+    uint64_t version = PyLong_AsUnsignedLongLongMask(PyTuple_GET_ITEM(mark, VERSION));
+    state->watermark = (Content){.version = version, .since = NO_ID, .forgotten = id.ptr};
+    return id.size == OPERATION_ID_SIZE &&
+           read_slice(PyTuple_GET_ITEM(mark, PROMISED), &state->promised) &&
+           read_slice(PyTuple_GET_ITEM(meta, IDS), &state->acceptor_ids) &&
+           read_slice(PyTuple_GET_ITEM(meta, RESERVED), &state->reserved) &&
+           read_slice(PyTuple_GET_ITEM(meta, CUTOFF), &state->cutoff);
+}
+
+/* Fill `acceptor->absent`. Returns false unless the node votes on the partition. */
+static bool read_partition(Acceptor *acceptor, PyObject *partition, Place place) {
+    KeyState *absent = &acceptor->absent;
+    if (absent->map != NULL && absent->place.partition == place.partition) return true;
+    *absent = (KeyState){.partition = partition, .place = place};
     if (PyDict_Contains(acceptor->voting, partition) != 1) return false;
     if (PySet_Contains(acceptor->closed, partition) != 0) return false;
-    PyObject *meta = PyDict_GetItem(acceptor->metadata, partition);
-    PyObject *promised = PyDict_GetItem(acceptor->least_promised, partition);
-    PyObject *map = PyList_GetItem(acceptor->maps, PyLong_AsSsize_t(partition));
-    if (meta == NULL || promised == NULL || map == NULL) return false;
-    if (!read_meta(meta, state) || !as_slice(promised, &least)) return false;
-    state->stored = PyObject_CallMethodOneArg(map, names.get, key);
-    Slice *rest = &state->content;
+    PyObject *least = PyDict_GetItemWithError(acceptor->least_promised, partition);
+    if (least == NULL || !read_slice(least, &absent->least_promised)) return false;
+    if (!read_meta(PyDict_GetItemWithError(acceptor->metadata, partition), absent)) return false;
+    return (absent->map = PyList_GetItem(acceptor->maps, place.partition)) != NULL;
+}
+
+bool read_key(Acceptor *acceptor, PyObject *columns, Py_ssize_t row, KeyState *state) {
+    PyObject *partition = cell(columns, PARTITION_COLUMN, row),
+             *key = cell(columns, KEY_COLUMN, row);
+    Place place;
+    state->stored = NULL;
+    prefetch_registers(acceptor->maps, acceptor->timers,
+                       PyTuple_GET_ITEM(columns, PARTITION_COLUMN),
+                       PyTuple_GET_ITEM(columns, KEY_COLUMN), row);
+    if (!read_place(partition, key, &place) || PyBytes_GET_SIZE(key) == 0) return false;
+    if (!read_partition(acceptor, partition, place)) return false;
+    *state = acceptor->absent;
+    state->key = key;
+    state->place = place;
+    state->stored = stored_register(state->map, key);
+    Slice *rest = &state->content, least = state->least_promised;
     if (state->stored == NULL || !read_slice(state->stored, rest)) return false;
     if (rest->ptr && !(take_ballot(rest, &state->promised) && take_ballot(rest, &state->accepted)))
         return false;
@@ -82,13 +106,10 @@ PyObject *new_register(Slice ids, Slice tail, Slice accepted, Slice content) {
     return bytes;
 }
 
-bool observe_age(const Acceptor *acceptor, PyObject *place, const Content *held, long long now_ms,
+bool observe_age(const Acceptor *acceptor, Place place, const Content *held, long long now_ms,
                  uint64_t *age_ms) {
-    PyObject *timer = PyDict_GetItem(acceptor->ttl_started_at, place);
-    Slice since;
-    long long seen_ms;
-    if (timer == NULL || !PyTuple_CheckExact(timer)) return false;
-    if (!PyArg_ParseTuple(timer, "O&L", as_slice, &since, &seen_ms)) return false;
-    *age_ms = (uint64_t)now_ms - (uint64_t)seen_ms;
-    return are_equal(since, (Slice){held->since, OPERATION_ID_SIZE}) && seen_ms <= now_ms;
+    const Timer *timer = ttl_timer(acceptor->timers, place, held->since);
+    if (timer == NULL || timer->is_estimate) return false;
+    *age_ms = (uint64_t)now_ms - (uint64_t)timer->seen_ms;
+    return timer->seen_ms <= now_ms;
 }

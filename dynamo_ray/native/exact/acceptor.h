@@ -5,27 +5,35 @@
 #pragma once
 
 #include "exact/content.h"
-
-/* The attributes of the same names of `Acceptor` and `Registers`. All references are borrowed. */
-typedef struct {
-    PyObject *maps, *pending, *promise;
-    PyObject *voting, *closed, *metadata, *least_promised, *ttl_started_at;
-} Acceptor;
+#include "exact/registers.h"
 
 /* A key's register, as `Acceptor.register` returns it, and its partition's metadata. */
 typedef struct {
+    PyObject *partition, *key, *map;
+    Place place;
     PyObject *stored; /* a new reference or NULL; it owns the register's bytes */
     Slice promised, accepted, content;
-    Slice acceptor_ids, reserved, cutoff;
+    Slice acceptor_ids, reserved, cutoff, least_promised;
     Content watermark;
 } KeyState;
+
+/* The attributes of the same names of `Acceptor` and `Registers`. All references are borrowed. */
+typedef struct {
+    PyObject *maps, *pending, *changed;
+    int is_torn;
+    PyObject *voting, *closed, *metadata, *least_promised;
+    Timers *timers;
+    KeyState absent; /* of a key without a register, in the partition that was read last */
+} Acceptor;
+
+enum { KEY_COLUMN, PARTITION_COLUMN }; /* the first two of the columns that the rules get */
 
 /* A converter for "O&" that fills an Acceptor from a tuple. */
 int as_acceptor(PyObject *tuple, void *acceptor);
 /* Returns false unless the node votes on the partition. Release `state->stored` in either case. */
-bool read_key(const Acceptor *acceptor, PyObject *partition, PyObject *key, KeyState *state);
-/* Find for how long this node has timed a value's TTL. An `Estimate` is not a plain tuple. */
-bool observe_age(const Acceptor *acceptor, PyObject *place, const Content *held, long long now_ms,
+bool read_key(Acceptor *acceptor, PyObject *columns, Py_ssize_t row, KeyState *state);
+/* Find for how long this node has timed a value's TTL. Returns false if it only has an estimate. */
+bool observe_age(const Acceptor *acceptor, Place place, const Content *held, long long now_ms,
                  uint64_t *age_ms);
 /* Remove a ballot with its length from the start of `rest`. Returns false if it is truncated. */
 bool take_ballot(Slice *rest, Slice *ballot);
@@ -36,12 +44,6 @@ Py_ssize_t row_count(PyObject *columns);
 
 static inline PyObject *cell(PyObject *columns, Py_ssize_t column, Py_ssize_t row) {
     return PySequence_Fast_GET_ITEM(PyTuple_GET_ITEM(columns, column), row);
-}
-
-/* Return whether an object is a (partition, key) pair. */
-static inline bool is_place(PyObject *object) {
-    return PyTuple_Check(object) && PyTuple_GET_SIZE(object) == 2 &&
-           PyLong_Check(PyTuple_GET_ITEM(object, 0)) && PyBytes_Check(PyTuple_GET_ITEM(object, 1));
 }
 
 /* Read bytes, or None as a slice without a pointer. Returns false for any other object. */

@@ -32,6 +32,12 @@ static inline int compare_ids(const uint8_t *a, const uint8_t *b) {
     return memcmp(a, b, OPERATION_ID_SIZE);
 }
 
+/* Return the timestamp of the key's last write. */
+static inline uint64_t last_write_ms(const Content *content) {
+    Slice done = content->done;
+    return read_u64(done.size ? done.ptr + done.size - CONTENT_ENTRY : content->forgotten);
+}
+
 /* Returns false if `bytes` are not a valid content. */
 bool decode_content(Slice bytes, Content *content);
 /* Return a new bytes object, or NULL with an exception set. */

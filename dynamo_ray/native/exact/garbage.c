@@ -1,84 +1,124 @@
-/* Finds the exact keys that are or will be garbage: `GarbageRules.examine` and `removable` in C. */
+/* Finds the exact keys that are or will be garbage: `GarbageRules` (core/exact/gc_rules.py) in C.
+ */
 #include "exact/acceptor.h"
 #include "functions.h"
 
 #define MAX_MS ((uint64_t)1 << 52) /* greater times are left to Python, so nothing overflows */
 
+typedef enum { EXPIRED_VALUE, OLD_TOMBSTONE, LONE_PROMISE, NO_GARBAGE } Garbage;
+
+/* The acceptor, a Timing, and the arguments that only `enqueue` has. */
 typedef struct {
     Acceptor acceptor;
-    PyObject *expired, *tombstone, *promise; /* the members of Garbage */
-    PyObject *found;
-    long long now_ms, old_before_ms;
+    long long now_ms, old_before_ms, turn_ms, period_ms;
+    int is_busy;
+    PyObject *ranks, *queues, *kinds[NO_GARBAGE];
 } Examiner;
+
+/* The result of `_examine`. */
+typedef struct {
+    Garbage kind;
+    long long wait_ms, later_ms;
+} Finding;
 
 /* All functions below that return a bool return false if Python must decide, or on error. */
 
-static bool add_finding(Examiner *self, PyObject *place, PyObject *kind, long long wait_ms,
-                        long long busy_ms) {
-    append_new(self->found, Py_BuildValue("OOOLL", PyTuple_GET_ITEM(place, 0),
-                                          PyTuple_GET_ITEM(place, 1), kind, wait_ms, busy_ms));
-    return !PyErr_Occurred();
-}
+/* Examine a tombstone, or a value with a TTL. */
+static bool examine_content(const Examiner *self, Place place, const Content *held, long rank,
+                            Finding *found) {
+    uint64_t written_ms = last_write_ms(held);
+    if (written_ms > MAX_MS || held->ttl_ms > MAX_MS) return false;
+    long long old_ms = (long long)written_ms + 1 - self->old_before_ms;
+    *found = (Finding){OLD_TOMBSTONE, old_ms, rank * self->turn_ms};
+    if (held->value.ptr == NULL) return true;
 
-static bool stop_timing(Examiner *self, PyObject *place) {
-    PyObject *timers = self->acceptor.ttl_started_at;
-    if (PyDict_GET_SIZE(timers) == 0 || PyDict_GetItem(timers, place) == NULL) return true;
-    if (PyDict_DelItem(timers, place)) return false;
-    if (PyDict_GET_SIZE(timers) == 0) PyDict_Clear(timers); /* frees its table */
+    const Timer *timer = ttl_timer(self->acceptor.timers, place, held->since);
+    if (timer == NULL) return false;
+    double end_ms = (double)held->ttl_ms * (held->has_no_margin ? 1 : MAX_DRIFT);
+    long long wait_ms = (long long)end_ms + 1 - (self->now_ms - timer->seen_ms);
+    bool is_short = CONTENT_HEAD + held->done.size + held->value.size <= SHORT_CONTENT_SIZE;
+    bool may_postpone = (rank > 0 || self->is_busy) && is_short;
+    if (may_postpone && wait_ms < old_ms && old_ms <= wait_ms + self->turn_ms) wait_ms = old_ms;
+    *found = (Finding){EXPIRED_VALUE, wait_ms, found->later_ms};
     return true;
 }
 
-static bool examine_register(Examiner *self, PyObject *place, Slice rest) {
-    Slice promised, accepted;
-    Content held;
-    if (!take_ballot(&rest, &promised) || !take_ballot(&rest, &accepted)) return false;
-    if (rest.size == 0)
-        return stop_timing(self, place) && add_finding(self, place, self->promise, 0, 0);
-    if (!decode_content(rest, &held)) return false;
-    if (held.value.ptr != NULL && held.ttl_ms == 0) return stop_timing(self, place);
-
-    Slice done = held.done;
-    uint64_t written_ms =
-        read_u64(done.size ? done.ptr + done.size - CONTENT_ENTRY : held.forgotten);
-    if (written_ms > MAX_MS || held.ttl_ms > MAX_MS) return false;
-    long long old_ms = (long long)written_ms + 1 - self->old_before_ms;
-    if (held.value.ptr == NULL)
-        return stop_timing(self, place) &&
-               add_finding(self, place, self->tombstone, old_ms, old_ms);
-
-    uint64_t age_ms;
-    if (!observe_age(&self->acceptor, place, &held, self->now_ms, &age_ms)) return false;
-    double end_ms = (double)held.ttl_ms * (held.has_no_margin ? 1 : MAX_DRIFT);
-    long long wait_ms = (long long)end_ms + 1 - (long long)age_ms;
-    long long busy_ms = rest.size <= SHORT_CONTENT_SIZE ? Py_MAX(wait_ms, old_ms) : wait_ms;
-    return add_finding(self, place, self->expired, wait_ms, busy_ms);
+static bool examine_register(const Examiner *self, Place place, Slice stored, PyObject *partition,
+                             Finding *found) {
+    Slice promised, accepted, rest = stored;
+    Content held = {0};
+    if (stored.size && !(take_ballot(&rest, &promised) && take_ballot(&rest, &accepted)))
+        return false;
+    if (rest.size && !decode_content(rest, &held)) return false;
+    bool has_value = held.value.ptr != NULL;
+    if (!has_value || held.ttl_ms == 0) stop_ttl(self->acceptor.timers, place);
+    *found = (Finding){.kind = NO_GARBAGE};
+    if (stored.size == 0 || (has_value && held.ttl_ms == 0)) return true;
+    PyObject *rank = PyDict_GetItemWithError(self->ranks, partition);
+    if (rank == NULL || !PyLong_Check(rank)) return false;
+    *found = (Finding){LONE_PROMISE, -self->turn_ms, self->turn_ms};
+    return rest.size == 0 || examine_content(self, place, &held, PyLong_AsLong(rank), found);
 }
 
-static bool examine_key(Examiner *self, PyObject *place) {
-    if (!is_place(place)) return false;
-    PyObject *partition = PyTuple_GET_ITEM(place, 0), *key = PyTuple_GET_ITEM(place, 1);
-    if (PyBytes_GET_SIZE(key) == 0) return true; /* the partition's metadata */
-    PyObject *map = PyList_GetItem(self->acceptor.maps, PyLong_AsSsize_t(partition));
-    PyObject *stored = map == NULL ? NULL : PyObject_CallMethodOneArg(map, names.get, key);
-    Slice bytes;
-    bool ok = stored != NULL && read_slice(stored, &bytes) &&
-              (bytes.size ? examine_register(self, place, bytes) : stop_timing(self, place));
-    Py_XDECREF(stored);
+static bool schedule(const Examiner *self, Place place, Finding found) {
+    if (found.kind == NO_GARBAGE) {
+        unschedule_key(self->acceptor.timers, place);
+        return true;
+    }
+    long long due_ms = self->now_ms + Py_MAX(found.wait_ms, 0) + found.later_ms;
+    long long shift_ms = (place.partition * BUCKET_MS - due_ms) % self->period_ms;
+    due_ms += shift_ms < 0 ? shift_ms + self->period_ms : shift_ms;
+    return schedule_key(self->acceptor.timers, place, due_ms, self->now_ms);
+}
+
+static bool enqueue(const Examiner *self, PyObject *partition, PyObject *key, Place place,
+                    Finding found) {
+    if (found.kind == NO_GARBAGE) return true;
+    long long left_ms = found.wait_ms + found.later_ms;
+    if (left_ms > 0)
+        return schedule_key(self->acceptor.timers, place, self->now_ms + left_ms, self->now_ms);
+    PyObject *id = PyTuple_Pack(2, partition, self->kinds[found.kind]);
+    PyObject *queue = id == NULL ? NULL : PyObject_GetItem(self->queues, id);
+    bool ok = queue != NULL && PyObject_SetItem(queue, key, Py_None) == 0;
+    Py_XDECREF(queue);
+    Py_XDECREF(id);
     return ok;
 }
 
-/* find_garbage(acceptor, places, kinds, now_ms, old_before_ms) */
+static bool examine_key(const Examiner *self, PyObject *columns, Py_ssize_t row) {
+    PyObject *partition = cell(columns, PARTITION_COLUMN, row),
+             *key = cell(columns, KEY_COLUMN, row);
+    Place place;
+    Slice bytes;
+    Finding found;
+    prefetch_registers(self->acceptor.maps, self->acceptor.timers,
+                       PyTuple_GET_ITEM(columns, PARTITION_COLUMN),
+                       PyTuple_GET_ITEM(columns, KEY_COLUMN), row);
+    if (!read_place(partition, key, &place)) return false;
+    if (place.key.bytes.size == 0) return true; /* the partition's metadata */
+    PyObject *map = PyList_GetItem(self->acceptor.maps, place.partition);
+    PyObject *stored = map == NULL ? NULL : stored_register(map, key);
+    bool ok = stored != NULL && read_slice(stored, &bytes) &&
+              examine_register(self, place, bytes, partition, &found);
+    Py_XDECREF(stored);
+    if (!ok) return false;
+    return self->queues ? enqueue(self, partition, key, place, found)
+                        : schedule(self, place, found);
+}
+
+/* find_garbage(acceptor, (keys, partitions), timing[, queues, kinds]): `schedule` or `enqueue`. */
 PyObject *find_garbage(PyObject *Py_UNUSED(module), PyObject *args) {
-    Examiner self;
-    PyObject *places;
-    if (!PyArg_ParseTuple(args, "O&O!(OOO)LL", as_acceptor, &self.acceptor, &PyTuple_Type, &places,
-                          &self.expired, &self.tombstone, &self.promise, &self.now_ms,
-                          &self.old_before_ms))
+    Examiner self = {.kinds = {Py_None, Py_None, Py_None}};
+    PyObject *columns;
+    if (!PyArg_ParseTuple(args, "O&O!(LLLpLO!)|O(OOO)", as_acceptor, &self.acceptor, &PyTuple_Type,
+                          &columns, &self.now_ms, &self.old_before_ms, &self.turn_ms, &self.is_busy,
+                          &self.period_ms, &PyDict_Type, &self.ranks, &self.queues,
+                          &self.kinds[EXPIRED_VALUE], &self.kinds[OLD_TOMBSTONE],
+                          &self.kinds[LONE_PROMISE]))
         return NULL;
-    self.found = PyList_New(0);
-    for (Py_ssize_t i = 0; self.found != NULL && i < PyTuple_GET_SIZE(places); i++)
-        if (!examine_key(&self, PyTuple_GET_ITEM(places, i))) Py_CLEAR(self.found);
-    return self.found != NULL || PyErr_Occurred() ? self.found : Py_NewRef(Py_None);
+    Py_ssize_t row = 0, count = PyTuple_GET_SIZE(columns) == 2 ? row_count(columns) : -1;
+    while (row < count && self.period_ms > 0 && examine_key(&self, columns, row)) row++;
+    return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(row);
 }
 
 static const uint8_t *highest_id(const Content *content) {
@@ -88,36 +128,63 @@ static const uint8_t *highest_id(const Content *content) {
     return id;
 }
 
-/* Return the Removable for a tombstone that was accepted under `ballot`, or else NULL. */
-static PyObject *removable(const Acceptor *acceptor, PyObject *partition, PyObject *key,
-                           PyObject *ballot) {
-    PyObject *found = NULL;
-    KeyState own;
-    Content held;
-    Slice stored, promised; /* unlike `own.promised`, without the partition's least promise */
-    if (read_key(acceptor, partition, key, &own) && decode_content(own.content, &held) &&
-        held.value.ptr == NULL && PyBytes_Check(ballot) &&
-        compare_ballots(own.accepted, slice_of(ballot)) == 0 && read_slice(own.stored, &stored) &&
-        take_ballot(&stored, &promised))
-        found = Py_BuildValue("OONNK", partition, key, to_bytes(promised),
-                              to_bytes((Slice){highest_id(&held), OPERATION_ID_SIZE}),
-                              (unsigned long long)held.version);
-    Py_XDECREF(own.stored);
-    return found;
+/* The GC watermark for a run of keys of one partition. `owner` holds the bytes of `promised`. */
+typedef struct {
+    PyObject *partition, *owner;
+    Slice promised;
+    uint8_t id[OPERATION_ID_SIZE];
+    unsigned long long version;
+} Watermark;
+
+/* Append (partition, promised, id, version) to `marks` if a run has begun, and reset `mark`. */
+static bool end_run(Watermark *mark, PyObject *marks) {
+    bool ok = mark->owner == NULL ||
+              append_new(marks, Py_BuildValue("ONNK", mark->partition, to_bytes(mark->promised),
+                                              to_bytes((Slice){mark->id, OPERATION_ID_SIZE}),
+                                              mark->version));
+    Py_XDECREF(mark->owner);
+    *mark = (Watermark){0};
+    return ok;
 }
 
-/* all_removable(acceptor, (partitions, keys, ballots)) */
+/* Raise `mark` to cover a key. Returns false unless it has a tombstone accepted under `ballot`. */
+static bool cover_tombstone(Watermark *mark, const KeyState *own, PyObject *ballot) {
+    Content held;
+    Slice stored, promised; /* unlike `own->promised`, without the partition's least promise */
+    if (!decode_content(own->content, &held) || held.value.ptr != NULL) return false;
+    if (!PyBytes_Check(ballot) || compare_ballots(own->accepted, slice_of(ballot)) != 0)
+        return false;
+    if (!read_slice(own->stored, &stored) || !take_ballot(&stored, &promised)) return false;
+    if (mark->owner == NULL || compare_ballots(promised, mark->promised) > 0) {
+        Py_XSETREF(mark->owner, Py_NewRef(own->stored));
+        mark->promised = promised;
+    }
+    const uint8_t *id = highest_id(&held);
+    if (compare_ids(id, mark->id) > 0) memcpy(mark->id, id, OPERATION_ID_SIZE);
+    mark->version = Py_MAX(mark->version, held.version);
+    mark->partition = own->partition;
+    return true;
+}
+
+/* all_removable(acceptor, (keys, partitions, ballots)) */
 PyObject *all_removable(PyObject *Py_UNUSED(module), PyObject *args) {
-    enum { PARTITIONS, KEYS, BALLOTS, COLUMNS };
+    enum { BALLOTS = PARTITION_COLUMN + 1, COLUMNS };
     Acceptor acceptor;
     PyObject *columns;
     if (!PyArg_ParseTuple(args, "O&O!", as_acceptor, &acceptor, &PyTuple_Type, &columns))
         return NULL;
     Py_ssize_t count = PyTuple_GET_SIZE(columns) == COLUMNS ? row_count(columns) : -1;
-    PyObject *found = count < 0 ? NULL : PyList_New(count);
-    for (Py_ssize_t row = 0; found != NULL && row < count; row++)
-        set_or_clear(&found, (size_t)row,
-                     removable(&acceptor, cell(columns, PARTITIONS, row), cell(columns, KEYS, row),
-                               cell(columns, BALLOTS, row)));
-    return found != NULL || PyErr_Occurred() ? found : Py_NewRef(Py_None);
+    PyObject *marks = count < 0 ? NULL : PyList_New(0);
+    Watermark mark = {0};
+    for (Py_ssize_t row = 0; marks != NULL && row < count; row++) {
+        KeyState own; /* within a run, `own.partition` is one object */
+        if (!read_key(&acceptor, columns, row, &own) ||
+            (own.partition != mark.partition && !end_run(&mark, marks)) ||
+            !cover_tombstone(&mark, &own, cell(columns, BALLOTS, row)))
+            Py_CLEAR(marks);
+        Py_XDECREF(own.stored);
+    }
+    if (marks != NULL && !end_run(&mark, marks)) Py_CLEAR(marks);
+    Py_XDECREF(mark.owner);
+    return marks != NULL || PyErr_Occurred() ? marks : Py_NewRef(Py_None);
 }

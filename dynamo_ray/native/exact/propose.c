@@ -2,7 +2,7 @@
 #include "exact/acceptor.h"
 #include "functions.h"
 
-enum { KEYS, PARTITIONS, KINDS, VALUES, CONDITIONS, TTLS, IDS, COLUMNS }; /* of an Operate */
+enum { KINDS = PARTITION_COLUMN + 1, VALUES, CONDITIONS, TTLS, IDS, COLUMNS }; /* of an Operate */
 
 /* A ProposerState (core/exact/bulk_rules.py), and the request. */
 typedef struct {
@@ -62,24 +62,21 @@ static PyObject *prepared_ballot(PyObject *prepared, const KeyState *own) {
     return Py_NewRef(PyTuple_GET_ITEM(prepared, 0));
 }
 
-static bool is_meta_synced(const Acceptor *acceptor, PyObject *place) {
-    PyObject *meta_place = Py_BuildValue("Oy", PyTuple_GET_ITEM(place, 0), "");
-    bool is_synced = meta_place != NULL && PyDict_Contains(acceptor->pending, meta_place) == 0;
-    Py_XDECREF(meta_place);
-    return is_synced;
-}
-
 /* Promise a conditional ballot and return it, or NULL if a restart could lose the promise. */
-static PyObject *promise_ballot(const Proposer *proposer, PyObject *place, const KeyState *own) {
+static PyObject *promise_ballot(const Proposer *proposer, const KeyState *own) {
+    const Acceptor *acceptor = &proposer->acceptor;
     Slice ids = own->acceptor_ids, tail = proposer->conditional;
-    PyObject *ballot = new_ballot(ids, tail), *result = NULL;
+    PyObject *ballot = new_ballot(ids, tail), *promised = NULL;
     if (ballot != NULL && compare_ballots(slice_of(ballot), own->promised) > 0 &&
-        compare_ballots(slice_of(ballot), own->reserved) <= 0 &&
-        is_meta_synced(&proposer->acceptor, place))
-        result = PyObject_CallFunction(proposer->acceptor.promise, "ON", place,
-                                       new_register(ids, tail, own->accepted, own->content));
-    if (result != Py_True) Py_CLEAR(ballot);
-    Py_XDECREF(result);
+        compare_ballots(slice_of(ballot), own->reserved) <= 0 && !acceptor->is_torn &&
+        PyDict_Contains(acceptor->pending, own->partition) == 0 &&
+        PyDict_Contains(acceptor->pending, own->key) == 0)
+        promised = new_register(ids, tail, own->accepted, own->content);
+    /* A table maintains its own key order, so `Registers.on_changed` need not be called. */
+    if (promised == NULL || PyDict_SetItem(acceptor->changed, own->key, own->partition) ||
+        PyObject_SetItem(own->map, own->key, promised))
+        Py_CLEAR(ballot);
+    Py_XDECREF(promised);
     return ballot;
 }
 
@@ -99,7 +96,8 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
     if (PySequence_Contains(proposer->in_rounds, place) != 0) return NULL;
     if (PySequence_Contains(proposer->in_bulk, place) != 0) return NULL;
     if (own->accepted.size && !decode_content(own->content, &held)) return NULL;
-    if (held.ttl_ms && !observe_age(&proposer->acceptor, place, &held, proposer->now_ms, &age_ms))
+    if (held.ttl_ms &&
+        !observe_age(&proposer->acceptor, own->place, &held, proposer->now_ms, &age_ms))
         return NULL;
     const Content before = after_expiry(held, age_ms), *after = &written.content;
     if (!apply_write(&before, &write, &written)) return NULL;
@@ -111,15 +109,15 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
     if (ballot == NULL) {
         if (PyErr_Occurred() || proposer->conditional.size == 0) return NULL;
         if (before.ttl_ms && depends_on_expiry(&write)) return NULL;
-        if ((ballot = promise_ballot(proposer, place, own)) == NULL) return NULL;
+        if ((ballot = promise_ballot(proposer, own)) == NULL) return NULL;
         base = latest_ballot(own);
     }
     unsigned long long version = after->version, left_ms = remaining_ms(&before, after, age_ms);
     unsigned long long clock = Py_MAX(read_u64(after->forgotten), read_u64(write.id.ptr));
     PyObject *proposal = Py_BuildValue(
         "nO(NO)OOONNKNKK", row, place, new_ballot(own->acceptor_ids, proposer->following), ballot,
-        PyTuple_GET_ITEM(place, 1), PyTuple_GET_ITEM(place, 0), ballot, encode_content(after),
-        bytes_or_none(base), version, bytes_or_none(sum), left_ms, clock);
+        own->key, own->partition, ballot, encode_content(after), bytes_or_none(base), version,
+        bytes_or_none(sum), left_ms, clock);
     Py_DECREF(ballot);
     if (proposal && prepared && PyObject_DelItem(proposer->prepared, place)) Py_CLEAR(proposal);
     proposer->bytes_left -= (long long)(CONTENT_HEAD + after->done.size + after->value.size);
@@ -127,11 +125,10 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
 }
 
 static PyObject *propose_row(Proposer *proposer, Py_ssize_t row) {
-    PyObject *partition = cell(proposer->columns, PARTITIONS, row);
-    PyObject *key = cell(proposer->columns, KEYS, row), *place = NULL;
+    PyObject *place = NULL;
     KeyState own;
-    if (read_key(&proposer->acceptor, partition, key, &own))
-        place = PyTuple_Pack(2, partition, key);
+    if (read_key(&proposer->acceptor, proposer->columns, row, &own))
+        place = PyTuple_Pack(2, own.partition, own.key);
     PyObject *proposal = place == NULL ? NULL : propose_write(proposer, row, place, &own);
     Py_XDECREF(place);
     Py_XDECREF(own.stored);
@@ -159,37 +156,40 @@ PyObject *propose(PyObject *Py_UNUSED(module), PyObject *args) {
     return proposals;
 }
 
-/* Return the Item that replaces an expired value, or NULL if that needs a prepare or on error. */
-static PyObject *propose_tombstone(const Proposer *proposer, PyObject *place, const KeyState *own) {
+/* Propose a tombstone for an expired value, by appending a row to the lists of a Tombstones. */
+static void propose_tombstone(const Proposer *proposer, const KeyState *own, PyObject *lists) {
     Content held;
     uint64_t age_ms;
-    if (!decode_content(own->content, &held) || held.value.ptr == NULL) return NULL;
-    if (held.version == UINT64_MAX) return NULL;
-    if (!observe_age(&proposer->acceptor, place, &held, proposer->now_ms, &age_ms)) return NULL;
+    if (!decode_content(own->content, &held) || held.value.ptr == NULL) return;
+    if (held.version == UINT64_MAX) return;
+    if (!observe_age(&proposer->acceptor, own->place, &held, proposer->now_ms, &age_ms)) return;
     const Content tombstone = after_expiry(held, age_ms);
-    PyObject *ballot = tombstone.value.ptr ? NULL : promise_ballot(proposer, place, own);
-    if (ballot == NULL) return NULL;
-    return Py_BuildValue("ONNNN", place, to_bytes(own->acceptor_ids), ballot,
-                         to_bytes(own->accepted), encode_content(&tombstone));
+    PyObject *ballot = tombstone.value.ptr ? NULL : promise_ballot(proposer, own);
+    if (ballot == NULL) return;
+    PyObject *row[] = {Py_NewRef(own->key),
+                       Py_NewRef(own->partition),
+                       ballot,
+                       encode_content(&tombstone),
+                       to_bytes(own->accepted),
+                       PyLong_FromUnsignedLongLong(last_write_ms(&tombstone))};
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(row); i++)
+        append_new(PyTuple_GET_ITEM(lists, i), row[i]);
 }
 
-/* propose_tombstones(acceptor, places, conditional, now_ms): `GarbageRules.expire` in C. */
+/* propose_tombstones(acceptor, (keys, partitions), conditional, now_ms): `GarbageRules.expire`. */
 PyObject *propose_tombstones(PyObject *Py_UNUSED(module), PyObject *args) {
     Proposer self = {0};
-    PyObject *places;
-    if (!PyArg_ParseTuple(args, "O&O!O&L", as_acceptor, &self.acceptor, &PyTuple_Type, &places,
-                          as_slice, &self.conditional, &self.now_ms))
+    if (!PyArg_ParseTuple(args, "O&O!O&L", as_acceptor, &self.acceptor, &PyTuple_Type,
+                          &self.columns, as_slice, &self.conditional, &self.now_ms))
         return NULL;
-    PyObject *items = PyList_New(0);
-    for (Py_ssize_t i = 0; items != NULL && i < PyTuple_GET_SIZE(places); i++) {
-        PyObject *place = PyTuple_GET_ITEM(places, i), *item = NULL;
+    Py_ssize_t count = PyTuple_GET_SIZE(self.columns) == 2 ? row_count(self.columns) : -1;
+    PyObject *lists = Py_BuildValue("[][][][][][]");
+    for (Py_ssize_t row = 0; lists != NULL && row < count; row++) {
         KeyState own;
-        if (!is_place(place)) continue;
-        if (read_key(&self.acceptor, PyTuple_GET_ITEM(place, 0), PyTuple_GET_ITEM(place, 1), &own))
-            item = propose_tombstone(&self, place, &own);
+        if (read_key(&self.acceptor, self.columns, row, &own))
+            propose_tombstone(&self, &own, lists);
         Py_XDECREF(own.stored);
-        if (item != NULL) append_new(items, item);
-        if (PyErr_Occurred()) Py_CLEAR(items);
+        if (PyErr_Occurred()) Py_CLEAR(lists);
     }
-    return items;
+    return lists;
 }

@@ -2,7 +2,7 @@
 #include "exact/acceptor.h"
 #include "functions.h"
 
-enum { KEYS, PARTITIONS, BALLOTS, CONTENTS, BASES, COLUMNS }; /* of an Accept */
+enum { BALLOTS = PARTITION_COLUMN + 1, CONTENTS, BASES, COLUMNS }; /* of an Accept */
 
 /* Return whether a ballot is that of a write. A cutoff has no node id. */
 static bool is_written(Slice ballot) {
@@ -20,50 +20,44 @@ static bool may_accept(const KeyState *own, Slice ballot, const Content *content
 }
 
 /* Return (partition, key, register) for an accepted key, or else NULL. Changes nothing. */
-static PyObject *accept_key(const Acceptor *acceptor, Slice following, PyObject *columns,
+static PyObject *accept_key(Acceptor *acceptor, Slice following, PyObject *columns,
                             Py_ssize_t row) {
-    PyObject *partition = cell(columns, PARTITIONS, row), *key = cell(columns, KEYS, row);
     PyObject *accepted = NULL;
     Slice ballot, bytes, base;
     Content content;
     KeyState own;
-    if (read_key(acceptor, partition, key, &own) &&
+    if (read_key(acceptor, columns, row, &own) &&
         read_slice(cell(columns, BALLOTS, row), &ballot) &&
         read_slice(cell(columns, CONTENTS, row), &bytes) && decode_content(bytes, &content) &&
         read_slice(cell(columns, BASES, row), &base) &&
         has_acceptor_ids(ballot, own.acceptor_ids) &&
         memcmp(ballot.ptr + own.acceptor_ids.size, following.ptr, BALLOT_TAIL_SIZE) < 0 &&
         may_accept(&own, ballot, &content, base))
-        accepted = Py_BuildValue("OON", partition, key,
-                                 new_register(own.acceptor_ids, following, ballot, bytes));
+        accepted =
+            tuple_of(3, (PyObject *[]){Py_NewRef(own.partition), Py_NewRef(own.key),
+                                       new_register(own.acceptor_ids, following, ballot, bytes)});
     Py_XDECREF(own.stored);
     return accepted;
 }
 
 /* Start or stop timing the lifetime of an accepted value, as `Acceptor.age_ms` does. */
-static bool update_timer(PyObject *timers, PyObject *place, const Content *content, PyObject *now) {
-    PyObject *timer = PyDict_GetItem(timers, place), *seen_ms;
-    Slice timed = {NULL, 0}, since = {content->since, OPERATION_ID_SIZE};
+static bool update_timer(Timers *timers, Place place, const Content *content, long long now_ms) {
     if (content->value.ptr == NULL || content->ttl_ms == 0) {
-        if (timer != NULL && PyDict_DelItem(timers, place)) return false;
-        if (PyDict_GET_SIZE(timers) == 0) PyDict_Clear(timers); /* frees its table */
+        stop_ttl(timers, place);
         return true;
     }
-    if (timer != NULL && !PyArg_ParseTuple(timer, "O&O", as_slice, &timed, &seen_ms)) return false;
-    if (are_equal(timed, since)) return true;
-    timer = Py_BuildValue("NO", to_bytes(since), now);
-    bool ok = timer != NULL && PyDict_SetItem(timers, place, timer) == 0;
-    Py_XDECREF(timer);
-    return ok;
+    return ttl_timer(timers, place, content->since) != NULL ||
+           start_ttl(timers, place, content->since, now_ms, false);
 }
 
 /* accept_all(acceptor, following, columns, now_ms) */
 PyObject *accept_all(PyObject *Py_UNUSED(module), PyObject *args) {
     Acceptor acceptor;
-    PyObject *tail, *columns, *now;
+    PyObject *tail, *columns;
+    long long now_ms;
     Slice following;
-    if (!PyArg_ParseTuple(args, "O&OO!O", as_acceptor, &acceptor, &tail, &PyTuple_Type, &columns,
-                          &now))
+    if (!PyArg_ParseTuple(args, "O&OO!L", as_acceptor, &acceptor, &tail, &PyTuple_Type, &columns,
+                          &now_ms))
         return NULL;
     Py_ssize_t count = PyTuple_GET_SIZE(columns) == COLUMNS ? row_count(columns) : -1;
     if (count < 0 || !read_slice(tail, &following) || following.size != BALLOT_TAIL_SIZE)
@@ -74,10 +68,9 @@ PyObject *accept_all(PyObject *Py_UNUSED(module), PyObject *args) {
     for (Py_ssize_t row = 0; rows != NULL && row < count; row++) {
         Content content;
         decode_content(slice_of(cell(columns, CONTENTS, row)), &content);
-        PyObject *place = PyTuple_GetSlice(PyList_GET_ITEM(rows, row), 0, 2);
-        if (place == NULL || !update_timer(acceptor.ttl_started_at, place, &content, now))
-            Py_CLEAR(rows);
-        Py_XDECREF(place);
+        Place place = {0};
+        read_place(cell(columns, PARTITION_COLUMN, row), cell(columns, KEY_COLUMN, row), &place);
+        if (!update_timer(acceptor.timers, place, &content, now_ms)) Py_CLEAR(rows);
     }
     return rows != NULL || PyErr_Occurred() ? rows : Py_NewRef(Py_None);
 }

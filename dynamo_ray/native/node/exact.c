@@ -33,13 +33,11 @@ static bool decode_register(const Block *block, StateView *view, Register *reg) 
     return true;
 }
 
-/* Return the borrowed item for (partition, key), or NULL if there is none, or on error. */
-static PyObject *item_of(PyObject *dict, uint32_t partition, Slice key) {
-    if (PyDict_GET_SIZE(dict) == 0) return NULL;
-    PyObject *place = Py_BuildValue("Iy#", partition, key.ptr, (Py_ssize_t)key.size);
-    PyObject *item = place == NULL ? NULL : PyDict_GetItemWithError(dict, place);
-    Py_XDECREF(place);
-    return item;
+/* Return whether `dict` lacks an item. Consumes the reference, which is NULL after an error. */
+static bool lacks(PyObject *dict, PyObject *item) {
+    bool is_absent = item != NULL && PyDict_Contains(dict, item) == 0;
+    Py_XDECREF(item);
+    return is_absent;
 }
 
 /* Return the acceptor ids as borrowed bytes, or NULL if the node may not vote, or on error. */
@@ -52,23 +50,20 @@ static PyObject *acceptor_ids_of(const ExactKeys *exact, uint32_t partition) {
 
 /* Rule fsynced-votes: a reply shows neither a register nor metadata that a failure may undo. */
 static bool is_synced(const ExactKeys *exact, const Row *row) {
-    static const Slice meta_key = {(const uint8_t *)"", 0};
-    return item_of(exact->pending, row->partition, row->key) == NULL && !PyErr_Occurred() &&
-           item_of(exact->pending, row->partition, meta_key) == NULL && !PyErr_Occurred();
+    return PyDict_GET_SIZE(exact->pending) == 0 ||
+           (lacks(exact->pending, to_bytes(row->key)) &&
+            lacks(exact->pending, PyLong_FromUnsignedLong(row->partition)));
 }
 
-/* Set `row->age_ms`. Returns false if the node has not begun to time the value, or on error. */
+/* Set `row->age_ms`. Returns false if the node has not begun to time the value. */
 static bool find_age(const Node *node, Row *row, const Register *reg) {
-    const char *since;
-    Py_ssize_t size;
-    long long seen_ms;
     row->age_ms = 0;
     if (reg->reply.ttl_ms == 0) return true;
-    PyObject *seen = item_of(node->exact.ttl_started_at, row->partition, row->key);
-    if (seen == NULL || !PyArg_Parse(seen, "(y#L)", &since, &size, &seen_ms)) return false;
-    if (size != SINCE_SIZE || memcmp(since, reg->since.ptr, SINCE_SIZE) != 0) return false;
-    row->age_ms = node->now_ms - (uint64_t)seen_ms;
-    return seen_ms >= 0 && (uint64_t)seen_ms <= node->now_ms;
+    Place place = {(uint16_t)row->partition, hash_key(row->key)};
+    const Timer *timer = ttl_timer((Timers *)node->exact.timers, place, reg->since.ptr);
+    if (timer == NULL) return false;
+    row->age_ms = node->now_ms - (uint64_t)timer->seen_ms;
+    return timer->seen_ms >= 0 && (uint64_t)timer->seen_ms <= node->now_ms;
 }
 
 static void put_read_reply(Buffer *out, PyObject *acceptor_ids, const Register *reg) {
@@ -109,15 +104,15 @@ int put_read_replies(Node *node, Request *request, Buffer *out) {
     return 1;
 }
 
-/* begin_exact(maps, voting, pending, ttl_started_at): see ExactKeys. */
+/* begin_exact(maps, voting, pending, timers): see ExactKeys. */
 PyObject *node_begin_exact(Node *node, PyObject *args) {
-    PyObject *maps, *voting, *pending, *ttl_started_at;
+    PyObject *maps, *voting, *pending, *timers;
     if (!PyArg_ParseTuple(args, "O!O!O!O!", &PyList_Type, &maps, &PyDict_Type, &voting,
-                          &PyDict_Type, &pending, &PyDict_Type, &ttl_started_at))
+                          &PyDict_Type, &pending, &TimersType, &timers))
         return NULL;
     clear_exact_keys(&node->exact);
-    node->exact = (ExactKeys){Py_NewRef(maps), Py_NewRef(voting), Py_NewRef(pending),
-                              Py_NewRef(ttl_started_at)};
+    node->exact =
+        (ExactKeys){Py_NewRef(maps), Py_NewRef(voting), Py_NewRef(pending), Py_NewRef(timers)};
     Py_RETURN_NONE;
 }
 
@@ -125,5 +120,5 @@ void clear_exact_keys(ExactKeys *exact) {
     Py_CLEAR(exact->maps);
     Py_CLEAR(exact->voting);
     Py_CLEAR(exact->pending);
-    Py_CLEAR(exact->ttl_started_at);
+    Py_CLEAR(exact->timers);
 }

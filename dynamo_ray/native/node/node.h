@@ -52,9 +52,9 @@ typedef struct {
 } NodeServing;
 
 /* The live state of the node's exact keys: `Registers.maps` and `pending`, and `Acceptor.voting`
- * and `ttl_started_at` (core/exact/). All are NULL until the node votes. */
+ * and `timers` (core/exact/). All are NULL until the node votes. */
 typedef struct {
-    PyObject *maps, *voting, *pending, *ttl_started_at;
+    PyObject *maps, *voting, *pending, *timers;
 } ExactKeys;
 
 /* The limits of core/settings.py, and `Replica.delta_threshold`. */

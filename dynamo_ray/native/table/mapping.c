@@ -53,7 +53,7 @@ static PyObject *block_item(const Block *block, ViewKind kind) {
 
 static PyObject *table_item(Table *table, PyObject *key) {
     if (!are_bytes(key, NULL)) return NULL;
-    Block *block = find_block(table, hash_key(slice_of(key)));
+    Block *block = find_block(table, hash_key_object(key));
     if (block != NULL) return state_object(block);
     PyErr_SetObject(PyExc_KeyError, key);
     return NULL;
@@ -61,7 +61,7 @@ static PyObject *table_item(Table *table, PyObject *key) {
 
 static int set_item(Table *table, PyObject *key, PyObject *state) {
     if (!are_bytes(key, state)) return -1;
-    Key hashed = hash_key(slice_of(key));
+    Key hashed = hash_key_object(key);
     if (state != NULL) {
         Block *block = new_block(hashed.bytes, slice_of(state), state);
         return put_block(table, hashed, block, NULL) ? 0 : -1;
@@ -73,7 +73,7 @@ static int set_item(Table *table, PyObject *key, PyObject *state) {
 }
 
 static int table_contains(Table *table, PyObject *key) {
-    return are_bytes(key, NULL) ? find_block(table, hash_key(slice_of(key))) != NULL : -1;
+    return are_bytes(key, NULL) ? find_block(table, hash_key_object(key)) != NULL : -1;
 }
 
 static Py_ssize_t table_length(Table *table) { return table->count; }
@@ -92,14 +92,14 @@ static bool read_arguments(const char *name, PyObject *const *args, Py_ssize_t c
 static PyObject *table_get(Table *table, PyObject *const *args, Py_ssize_t count) {
     PyObject *fallback = Py_None;
     if (!read_arguments("get", args, count, &fallback)) return NULL;
-    Block *block = find_block(table, hash_key(slice_of(args[0])));
+    Block *block = find_block(table, hash_key_object(args[0]));
     return block != NULL ? state_object(block) : Py_NewRef(fallback);
 }
 
 static PyObject *table_pop(Table *table, PyObject *const *args, Py_ssize_t count) {
     PyObject *fallback = NULL;
     if (!read_arguments("pop", args, count, &fallback)) return NULL;
-    Key key = hash_key(slice_of(args[0]));
+    Key key = hash_key_object(args[0]);
     Block *block = find_block(table, key);
     if (block == NULL) {
         if (fallback == NULL) PyErr_SetObject(PyExc_KeyError, args[0]);
@@ -113,7 +113,7 @@ static PyObject *table_pop(Table *table, PyObject *const *args, Py_ssize_t count
 static PyObject *table_setdefault(Table *table, PyObject *const *args, Py_ssize_t count) {
     PyObject *fallback = Py_None;
     if (!read_arguments("setdefault", args, count, &fallback)) return NULL;
-    Block *block = find_block(table, hash_key(slice_of(args[0])));
+    Block *block = find_block(table, hash_key_object(args[0]));
     if (block != NULL) return state_object(block);
     return set_item(table, args[0], fallback) ? NULL : Py_NewRef(fallback);
 }

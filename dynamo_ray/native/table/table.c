@@ -5,11 +5,6 @@
 
 enum { MIN_BITS = 3, MAX_BITS = 31, MIN_CAP = 4, SHRINK_MIN = 64, PREFETCH = 16 };
 
-Key hash_key(Slice bytes) {
-    /* Python's hash is randomly seeded, so an attacker cannot choose keys that collide. */
-    return (Key){bytes, (uint32_t)PyHash_GetFuncDef()->hash(bytes.ptr, (Py_ssize_t)bytes.size)};
-}
-
 static uint32_t mask_of(const Table *table) { return ((uint32_t)1 << table->bits) - 1; }
 
 /* Return the key's cell, or the free cell where it would be inserted. The index must exist. */

@@ -6,6 +6,7 @@
 #pragma once
 
 #include "table/block.h"
+#include "table/key.h"
 
 typedef struct {
     PyObject_HEAD
@@ -25,14 +26,6 @@ extern PyTypeObject TableType;
 
 /* Return whether all items of a list are tables. If not, set an exception. */
 bool are_tables(PyObject *maps);
-
-/* A key together with its hash, so that several lookups can share one hash computation. */
-typedef struct {
-    Slice bytes;
-    uint32_t hash;
-} Key;
-
-Key hash_key(Slice bytes);
 
 /* Prefetch the index cell of a key that will be looked up soon. */
 static inline void prefetch_key(const Table *table, uint32_t hash) {

@@ -120,7 +120,7 @@ class RegisterStore:
 
     def persist(self, records: Sequence[PersistVotes]) -> None:
         """Queue these records to be appended to the log and fsynced, in order and in one batch."""
-        if any(is_delta(state) for record in records for state in record.states):
+        if any(any(map(is_delta, filter(None, record.states))) for record in records):
             raise ValueError(
                 "internal error: an exact key's register cannot be logged, because its first bytes"
                 " would make recovery misread it as a delta; please report this as a bug"

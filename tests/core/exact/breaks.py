@@ -459,8 +459,8 @@ bulk_break(
 bulk_break(
     "an estimated age expires nothing",
     bulk_rules.observed_age_ms,
-    "acceptor.is_estimated(place)",
-    "False",
+    "not is_estimate",
+    "True",
 )
 bulk_break("a round has a size limit", BulkRules.propose, "size <= state.max_bytes", "True")
 

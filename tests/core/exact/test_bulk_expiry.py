@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.exact import gc
-from dynamo_ray.core.exact.acceptor import Estimate
 from dynamo_ray.core.exact.ballots import make_ballot
 from dynamo_ray.core.exact.content import has_value
 from dynamo_ray.core.messages.exact import Kind, Outcome
@@ -103,9 +102,10 @@ def test_owner_expires_a_key_only_after_the_full_ttl_has_passed_on_its_own_clock
     node = leased().nodes[0]
     acceptor, rules = node.owner.acceptor, node.owner._remover.rules
     if is_estimated:
-        acceptor.ttl_started_at[0, b"k"] = Estimate(acceptor.ttl_started_at[0, b"k"][0], -(10**9))
+        since, _, _ = acceptor.timers.ttl_start((0, b"k"))
+        acceptor.timers.start_ttl((0, b"k"), (since, -(10**9), True))
     conditional = node.owner.proposer.next_ballot(b"")
-    assert not rules.expire(acceptor, [(0, b"k")], conditional, node.now_ms + TTL_MS)
+    assert not rules.expire(acceptor, {b"k": 0}, conditional, node.now_ms + TTL_MS).keys
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.exact import gc
-from dynamo_ray.core.exact.acceptor import RESERVED_BALLOTS, Estimate
+from dynamo_ray.core.exact.acceptor import RESERVED_BALLOTS
 from dynamo_ray.core.exact.ballots import (
     NO_NODE_ID,
     ballot_counter,
@@ -421,7 +421,7 @@ def new_value_for_an_expired_one(s: BulkStage) -> bool:
 def proposer_overestimates_an_age(s: BulkStage) -> None:
     s.do(0, Kind.PUT, b"x", ttl_ms=5000)
     node = s.nodes[0]
-    node.owner.acceptor.ttl_started_at[0, b"k"] = Estimate(s.ids[0], node.now_ms - 6000)
+    node.owner.acceptor.timers.start_ttl((0, b"k"), (s.ids[0], node.now_ms - 6000, True))
     s.put(0, b"second", 0)
 
 

@@ -17,8 +17,9 @@ def test_timer_wheel_returns_each_key_on_time_after_at_most_four_early_wakeups()
     early = dict.fromkeys(due, 0)
     while index._buckets:
         now_ms = min(index._buckets) * BUCKET_MS
-        assert index.pop_due(now_ms - 1, 10) == []
-        for place in index.pop_due(now_ms, 10):
+        assert index.pop_due(now_ms - 1, 10) == {}
+        for key, partition in index.pop_due(now_ms, 10).items():
+            place = partition, key
             if due[place] > now_ms:
                 early[place] += 1
                 index.add(*place, due[place], now_ms)
@@ -32,5 +33,6 @@ def test_timer_wheel_groups_distant_deadlines_into_few_buckets_and_frees_empty_o
     for second, key in enumerate(keys):
         index.add(0, key, 86_400_000 + 1000 * second, 0)
     assert len(index._buckets) < 50
-    index.discard_all([(0, key) for key in keys])
+    for key in keys:
+        index.discard(0, key)
     assert not index._buckets and not index._bucket_of

@@ -31,6 +31,7 @@ import pytest
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.exact.due_index import DueIndex
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase
@@ -306,7 +307,8 @@ class Packer(pickle.Pickler):
         GarbageCollector: lambda one: (
             GarbageCollector,
             (one._me, one._acceptor, one._remover, one._compactor, one._ring),
-        )
+        ),
+        DueIndex: lambda one: (DueIndex, ()),
     }
 
     def persistent_id(self, one: Any) -> int | None:
@@ -332,7 +334,7 @@ def unpacked(given: bytes) -> Node:
 
 
 ATOMS = frozenset({type(None), bytes, int, str, bool, range})
-ELSEWHERE = Acceptor, Registers, GarbageCollector, Ring, Placement
+ELSEWHERE = Acceptor, Registers, GarbageCollector, DueIndex, Ring, Placement
 """What is compared by itself, or does not change."""
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.exact import gc
-from dynamo_ray.core.exact.acceptor import Estimate
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.messages.paxos import Forget, Vote
 from tests.core.exact.stage import Stage
@@ -108,7 +107,7 @@ def test_value_does_not_expire_early_because_one_owner_overestimates_its_age(
     stage: Stage,
 ) -> None:
     stage.do(0, Kind.SET, b"1", ttl_ms=20_000)
-    first_seen = stage.nodes[0].owner.acceptor.ttl_started_at
-    first_seen[0, b"k"] = Estimate(first_seen[0, b"k"][0], -(10**9))
+    timers = stage.nodes[0].owner.acceptor.timers
+    timers.start_ttl((0, b"k"), (timers.ttl_start((0, b"k"))[0], -(10**9), True))
     stage.do(0, Kind.ADD, b"1")
     assert stage.get(1) == b"2"

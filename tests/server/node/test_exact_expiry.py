@@ -11,6 +11,7 @@ import pytest
 
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.cutoffs import Compactor
+from dynamo_ray.core.exact.gc_rules import Tombstones
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
@@ -51,8 +52,9 @@ def values(node):
 def traces(node):
     """Count the entries that a node keeps for exact keys, in all its tables."""
     owner = node.node.exact
-    tables = owner.acceptor.ttl_started_at, owner.registers.changed, owner._remover._running
-    return registers(node) + owner.tracked_keys + sum(map(len, tables))
+    has_timers = owner.acceptor.timers.memory > 0
+    tables = owner.registers.changed, owner._remover._running
+    return registers(node) + owner.tracked_keys + sum(map(len, tables)) + has_timers
 
 
 async def emptied(cluster, within_s):
@@ -125,7 +127,7 @@ def test_garbage_collection_takes_few_paxos_rounds_and_batches_them(
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             await (await cluster.connect()).exact.put_many(new_keys(1000), ttl_s=ttl_s)
             for node in () if is_conditional else cluster.nodes.values():
-                node.node.exact._remover.rules.expire = lambda *_: []
+                node.node.exact._remover.rules.expire = lambda *_: Tombstones(*[[]] * 6)
             sent.clear()
             await emptied(cluster, 2 * RETENTION_S)
             assert sent.pop("messages") < 150
