@@ -18,8 +18,8 @@ class BatchPolicy(NamedTuple):
     counted, so that a hung node delays no other keys. `max_in_flight` counts all requests.
 
     After a reply to k operations, the queue waits for k new ones, as callers often send again at
-    once. It does so only if the batch would reach the range `gathered`, whose end caps it. It waits
-    no longer than `max_gather_s`, or than `gather_share` times the last request's duration.
+    once. It does so only if the batch would reach the smallest size in `gathered`. The wait ends at
+    the largest size, after `max_gather_s`, or after `gather_share` of the last request's duration.
     """
 
     max_in_flight: float = math.inf

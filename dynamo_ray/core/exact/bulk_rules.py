@@ -5,7 +5,8 @@ Skipping is safe with two kinds of ballot:
 - *Prepared*: a majority promised the ballot along with the key's previous write.
 - *Conditional* (only if N <= 3, where two replicas are a majority): the proposer prepares only at
   its own replica, and sends the ballot last accepted there (the *base*) with the new value. Another
-  replica promises and accepts in one step, if a prepare at both would have found that base.
+  replica promises and accepts in one step, but only if a prepare at both replicas would have
+  succeeded and found nothing later than the base.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
