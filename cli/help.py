@@ -1,6 +1,6 @@
 """Typer subclasses that format `--help` and suggest corrections for mistyped commands.
 
-Typer has sections only on a terminal. In a pipe it prints flat lists and cuts off the summaries.
+Typer's own help is divided into sections only on a terminal. When piped, it is flat and truncated.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def paths_of(group: Any) -> list[str]:
 
 
 def _suggestions(group: str, word: str, paths: list[str]) -> list[str]:
-    """Suggest commands for the unknown `word`, typed after the command group `group`, if any."""
+    """Suggest commands for the unknown `word`. `group` is the command group before it, or ""."""
 
     def ending_in(words: Iterable[str]) -> list[str]:
         return [path for last in words for path in paths if path.split()[-1] == last]

@@ -26,7 +26,7 @@ def option(
     """Declare a Typer option. It rejects an empty string unless `empty` is true.
 
     An empty string often comes from an unset shell variable, and as a prefix it matches every key.
-    Set `empty` only where "" cannot make the command modify something that the user did not name.
+    So set `empty` only if an accidental "" cannot make the command change the wrong thing.
     """
     info: Any = typer.Option(default, *names, help=help, **settings)
     info.may_be_empty = empty

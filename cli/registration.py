@@ -59,7 +59,7 @@ def _strict_class(kind: type, function: Callable[..., Any]) -> Any:
 def command(
     app: typer.Typer, function: Callable[..., Any], name: str | None = None, **settings: Any
 ) -> None:
-    """Register `function` as a command of `app`. Dataclass parameters become options."""
+    """Register `function` as a command of `app`, expanding dataclass parameters to options."""
     spread = _expand_groups(function)
     kind = _strict_class(Command, spread)
     name = (name or function.__name__).rstrip("_").replace("_", "-")

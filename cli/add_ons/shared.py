@@ -110,10 +110,10 @@ def _name_for_json(name: Any) -> str:
 async def check_plain_write(
     client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
 ) -> bool | None:
-    """Raise CommandError if a put of `value`, or a delete (None), would destroy a CRDT at `key`.
+    """Read `key`, and raise CommandError if writing `value` (None: deleting) would erase a CRDT.
 
-    Otherwise returns whether the key has a value, or None if the read was skipped or failed. A
-    failed read is ignored, because a write must not depend on a read quorum.
+    Returns whether the key has a value. Returns None if `value` is itself a CRDT, or if the read
+    fails: a write must remain possible without a read quorum.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 

@@ -139,7 +139,7 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
 ) -> int:
-    """Write the dump. Return roughly how many linearizable keys it omits, or 0 with `prefix`."""
+    """Write the dump. Return an estimate of the exact keys left out (0 if `exact` or `prefix`)."""
     from dynamo_ray.admin.scan import open_reader
 
     def write(page: Any) -> None:

@@ -20,7 +20,7 @@ def partition_of(folders: Iterable[str]) -> dict[str, str | None]:
 
 
 def columns_above(path: Path) -> list[str]:
-    """Return the column names in `path`'s trailing Hive folders: ["year"] for `a/year=2024`."""
+    """Return the names of the `name=value` folders at the end of `path`: ["y"] for `a/y=2024`."""
     names = takewhile(FOLDER.fullmatch, reversed(path.parts))
     return list(partition_of(names))[::-1]
 

@@ -85,7 +85,7 @@ class Columns:
         return replace(self, key=keys[0], more_keys=tuple(keys[1:]), value=value)
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise UsageError if rows are to be stored as JSON and the header repeats a name."""
+        """Raise UsageError if two columns share a name and rows are to become JSON objects."""
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(

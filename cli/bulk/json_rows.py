@@ -196,9 +196,9 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error if a name like `a.b` means something else than in earlier rows, or "".
+        """Return an error message if `row` and earlier rows disagree on a dotted name, else "".
 
-        It means the field named "a.b" if the row has one, and otherwise field `b` nested in `a`.
+        A name like `a.b` means the field "a.b" if a row has one, and otherwise `b` nested in `a`.
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
@@ -211,10 +211,10 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Convert a row exported by DynamoDB or MongoDB to plain JSON; return (row, user notice).
+        """Strip DynamoDB or MongoDB type wrappers from a row. Return it and a notice for the user.
 
-        Type wrappers, such as {"S": "text"}, are kept if --key refers to one, as in `id.S`. For
-        compatibility, a MongoDB document also keeps them if --key is one plain top-level field.
+        Wrappers, such as {"S": "text"}, are kept if --key points into one, as in `id.S`. For
+        backward compatibility, MongoDB's are also kept if --key is one unwrapped top-level field.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:

@@ -1,8 +1,8 @@
 """Lets pyarrow open Parquet files in which Polars has stored 128-bit integers.
 
-Polars writes each as 16 bytes, and declares int128, which pyarrow rejects, only in the Arrow schema
-in the file's footer. This module changes the type to int64 in a copy of the footer. pyarrow then
-ignores the declared type, which does not fit the column, and returns the bytes.
+Polars stores such a column as 16-byte binary, but labels it int128 in the Arrow schema in the
+file's footer, and pyarrow rejects that type. This module changes the label to int64 in a copy of
+the footer. As int64 does not fit the column, pyarrow ignores the label and returns the raw bytes.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _slot(message: bytearray, table: int, number: int) -> int:
 def _fields(message: bytearray, slot: int) -> Iterator[int]:
     """Yield the byte offsets of fields, including nested ones, in a serialized Arrow schema.
 
-    `slot` is the position in the FlatBuffer `message` of the pointer to a list of fields, or 0.
+    `slot` is the offset in `message` of the pointer to the list of fields; 0 means no list.
     """
     if slot:
         vector = _target(message, slot)

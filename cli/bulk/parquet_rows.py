@@ -167,9 +167,9 @@ class ParquetSource(Source):
                 yield dict(zip(names, row, strict=True))
 
     def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
-        """Yield pairs: a batch of rows, and its INT96 (96-bit) timestamps reread in milliseconds.
+        """Yield each batch of rows, paired with a copy of its INT96 timestamps in milliseconds.
 
-        Both are needed: 64-bit nanoseconds can overflow, and milliseconds lose precision.
+        The batch holds them as 64-bit nanoseconds, which are precise but overflow for remote dates.
         """
         batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
         if not self._int96:
@@ -188,9 +188,9 @@ class ParquetSource(Source):
 
 
 def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
-    """Return the Arrow schema in Parquet metadata, or None unless it has the columns `names`.
+    """Return the Arrow schema stored in Parquet metadata if its columns are `names`, else None.
 
-    pyarrow's own Parquet reader restores only part of this stored schema.
+    This is needed because pyarrow's Parquet reader restores only part of that schema.
     """
     with suppress(*CORRUPT):
         schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))

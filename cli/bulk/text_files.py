@@ -63,7 +63,7 @@ codecs.register_error("dynamo_ray.marked", _escape_invalid)
 
 
 class _CountingReader(io.RawIOBase):
-    """A stream wrapper that counts bytes. Its first read waits for enough to detect the format."""
+    """A stream that counts the bytes read. The first read waits for the file's magic bytes."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -174,9 +174,9 @@ class TextReader:
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """Skip the unread rest of an over-long `line`, and return an outline of it ("" if none).
+        """If `line` was cut off at the length limit, read and return the rest; otherwise "".
 
-        The outline has "x" for each word. That saves memory, and suffices to find the row's end.
+        To save memory, each word is replaced by "x". The result only serves to find the row's end.
         """
         # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]

@@ -22,7 +22,7 @@ def defaults() -> dict[str, Any]:
 
 
 def parse_settings(texts: Iterable[str]) -> dict[str, Any]:
-    """Parse NAME=VALUE texts for `dynamo_ray.start`. A prefix such as `limits.` is optional."""
+    """Parse NAME=VALUE texts for `dynamo_ray.start`. NAME may omit its group, such as `limits.`."""
     from dynamo_ray.core.setting_changes import nested
 
     usual = defaults()

@@ -263,7 +263,7 @@ class DemoScript:
             self._record_failures({self._cart_key: error})
 
     async def _watch(self, victim: NodeStatus) -> None:
-        """Measure how long the killed node takes to be suspected, restart and receive its hints."""
+        """Measure when the killed node is seen as down, is up again, and has its missed writes."""
         measures = self.measures
         while measures.hints_home_s < 0:
             status = await self._status()

@@ -58,10 +58,10 @@ async def delete(
 ) -> None:
     """Delete KEY. With --context, delete only the values seen by an earlier read.
 
-    With --exact --if-version N, delete the key only if its version is N. With --prefix, count the
-    keys that begin with TEXT, ask for confirmation, and delete them all.
+    With --exact --if-version N, delete the key only if its version is N. With --prefix TEXT, count
+    the keys that begin with TEXT, ask for confirmation, and delete them all.
 
-    Without --force, a single KEY that holds a shared set, dict or flag is kept (exit code 8).
+    If KEY holds a shared set, dict or flag (a CRDT), fails with exit code 8 unless you add --force.
     """
     options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version

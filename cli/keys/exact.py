@@ -116,7 +116,7 @@ async def renew(
 ) -> None:
     """Give the exact (linearizable) key KEY a new lifetime, and print its new version.
 
-    If the key has no value, or another version than --if-version, the exit code is 10.
+    Exits with code 10 if the key has no value, or if its version does not match --if-version.
     """
     condition = {} if if_version is None else {"if_version": if_version}
     async with connected(target) as (client, _):

@@ -132,10 +132,10 @@ async def restore(
 ) -> None:
     """Restore a backup into a running cluster, which may have a different number of nodes.
 
-    By default the backup is merged: newer values are kept, deleted keys stay deleted, and the
-    report counts both. To undo a mistake, add --overwrite. Keys that were created after the backup
-    stay in either case. The whole backup is verified before anything is written. Requires access
-    to the Ray cluster.
+    By default the backup is merged in: later changes and deletes are kept, and counted in the
+    report. With --overwrite, those changes and deletes are undone. Keys created after the backup are
+    always kept. The whole backup is verified before anything is written. Requires access to the Ray
+    cluster.
 
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.

@@ -75,7 +75,7 @@ def _counts(summary: DirectorySummary) -> dict[str, int]:
 
 
 def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
-    """Return how many keys hold only a CRDT, and how many of these have unmerged siblings."""
+    """Count the keys whose values are all CRDT states, and those of them with several values."""
     from dynamo_ray.codecs.add_ons import SHARED
     from dynamo_ray.core.versions.version import Kind, decode
 

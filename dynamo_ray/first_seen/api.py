@@ -37,12 +37,12 @@ class AsyncFirstSeen:
     ) -> list[bool]:
         """Add `keys` to the deduplication set `name`, and return for each key whether it was new.
 
-        Of all calls that name a key, exactly one gets True, for the key's first occurrence. Keys
-        are str, bytes or int of any length. A Ray task that is run again gets True for the same
-        keys as its earlier run. So do all calls that pass the same `call_id`.
+        If several calls pass the same key, exactly one gets True, at the key's first position. Keys
+        are str, bytes or int of any length. A rerun of a Ray task, or a call repeated with the same
+        `call_id`, gets True for the same keys as before.
 
         Raises the errors of `put`. A call that fails may have added some keys. If this client
-        repeats it with the same keys, it gets True for these too.
+        repeats the call with the same `keys`, those added keys are still reported as new.
         """
         return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)
 
@@ -64,7 +64,7 @@ class AsyncFirstSeen:
     async def forget_seen(self, name: Key = "default", *, timeout_s: float | None = None) -> None:
         """Empty the deduplication set `name`, which `first_seen` fills, and free its memory.
 
-        `timeout_s` applies to each request. Raises the errors of `put`; if so, repeat the call.
+        Sends several requests, each limited to `timeout_s`. Can fail like `put`; if so, call again.
         """
         shared, _, _ = self._prepare(timeout_s)
         exact = self._raw._with_timeout(timeout_s)

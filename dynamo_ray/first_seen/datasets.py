@@ -2,9 +2,9 @@
 
     deduplicate each batch ─► shuffle and deduplicate ─► materialize ─► mark the keys as seen
 
-All tasks share one call id, so the cluster reports a new key as new to each of them, reruns too.
-Duplicates within the dataset must therefore be removed first, by the shuffle. Its output is
-materialized, so that every pass over the dataset marks the same keys.
+All tasks call `first_seen` with the same call id, so that a rerun gets the same answers. But two
+tasks with the same key would then both keep it, so a shuffle first removes such duplicates. The
+shuffled rows are materialized, so that the keys are the same each time the result is read.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ def drop_seen(
     """Deduplicate a Dataset by the key in `column`, also dropping keys that earlier calls saw.
 
     The cluster remembers the keys in the set `name`, which `exact.first_seen` also uses. The result
-    has the same keys in every pass over it, and whenever Ray repeats a task. If several rows have
-    the same key, any one is kept. The order of the rows is not kept.
+    has the same keys each time it is read, even if Ray reruns a task. If several rows have the
+    same key, any one is kept. The order of the rows is not kept.
 
-    `dataset` is computed and shuffled at once. Its keys join the set when the result is read. Pass
-    a `call_id` if the whole job may be run again: calls with the same one get the same keys.
+    This call computes and shuffles `dataset`, but keys are marked as seen only when the result is
+    read. If the whole job may be rerun, pass a fixed `call_id`, so that a rerun gets the same keys.
     """
     if not hasattr(dataset, "map_batches"):
         raise WrongTypeError(f"drop_seen takes a Ray Dataset, not {type(dataset).__name__}")
@@ -75,7 +75,7 @@ def drop_seen(
 
 
 def hashed_rows(rows: pa.Table, column: str, groups: int) -> pa.Table:
-    """Return one row per key, with added columns for the key's digest and shuffle group."""
+    """Return one row per key, adding two columns: the key's hash, and a bucket to shuffle by."""
     if problem := missing_column("block", rows.column_names, [column]):
         raise BadRequestError(problem)
     digests = digests_of(rows[column])

@@ -41,7 +41,7 @@ class TaskRun(NamedTuple):
 
 
 def current_run() -> TaskRun | None:
-    """Return the current Ray task attempt, or None. Warns if task retries would be undetectable."""
+    """Return the current Ray task attempt, or None. Warns if a rerun could look like a new task."""
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
     run = None

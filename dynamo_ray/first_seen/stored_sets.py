@@ -1,8 +1,8 @@
 """Creates, checks and deletes the stored deduplication sets of `first_seen` (see logic/keys.py).
 
-A set is an append-only log, plus an id key that points to the log. Creation writes the id key last.
-Deletion flags the log as VOID first, and removes the flag last. Damage can thus be told from an
-operation in progress: only damage leaves a non-empty log with neither an id key nor that flag.
+A set is an append-only log, plus an id key that points to the log. A log with entries but no id key
+counts as damaged, unless it is flagged as deleted (VOID). To avoid false alarms, creation writes
+the id key before any entry, and deletion sets the flag first and removes it last.
 """
 
 from __future__ import annotations
@@ -76,10 +76,10 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset a deduplication set's checksum after a restore from backup. Return True if reset.
+        """Reset the set's checksum if the set was rolled back, and return whether it was.
 
-        Backups are not atomic, so the restored checksum may not match the restored data. A restore
-        (or `accept-loss`) shows as a jump in the version of `id_`, the key that holds the set's id.
+        After a restore from backup or `repair accept-loss`, the checksum may not match the data.
+        Both are detected by a jump in the version of `id_`, the key that holds the set's id.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -174,7 +174,7 @@ class StoredSet:
         await self._exact.delete(log + VOID)
 
     async def _each_log(self) -> AsyncIterator[bytes]:
-        """Yield the key prefixes of this deduplication set's current and leftover data."""
+        """Yield the key prefix of every log stored for this set, including logs no longer used."""
         after = None
         while listed := await self._list(self._logs, after, 1):
             id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")

@@ -2,7 +2,7 @@
 
     id = task (8 bytes) · u32 attempt · Ray worker process (4 bytes) · call (8 bytes)
 
-Attempt and process together identify one run of a task. A call outside a task has its own task id.
+Two runs of a task differ in attempt or process. A call made outside any task gets a fake task id.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, each key of `holder` that `new` asks for passes to `new`, and is reported as unseen. The
-    retry thus gets each of them exactly once, even if it batches its keys differently.
+    If so, a key that `holder` added is reported as unseen to `new`, and then counts as added by
+    `new`. The retry thus sees the key as new exactly once, even if it batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

@@ -30,12 +30,12 @@ from dynamo_ray.first_seen.logic.segments import Entry
 
 @value
 class ReadChecksum:
-    """Effect: read the deduplication log's stored checksum, then call `on_checksum_read`."""
+    """Tells the coordinator to read the log's stored checksum, and call `on_checksum_read`."""
 
 
 @value
 class WriteChecksum:
-    """Effect: compare-and-set the deduplication log's checksum, then call `on_checksum_written`."""
+    """Tells the coordinator to compare-and-set the log's checksum and report the outcome."""
 
     record: bytes
     version: int
@@ -191,7 +191,7 @@ class ChecksummedLog:
         self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
     def _ready(self, replies: list[Reply[Waiter[Respond]]]) -> list[Reply[Respond]]:
-        """Return the `replies` to send now; hold back results until the log's checksum is saved."""
+        """Return the replies to send now. Successful ones wait for the checksum to be saved."""
         ready = []
         for reply in replies:
             if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:

@@ -49,7 +49,7 @@ class Read:
 
 @value
 class Append:
-    """Effect: append a batch of keys to the log by put-if-absent, then call `on_appended`."""
+    """Tells the coordinator to write a log segment by put-if-absent, and call `on_appended`."""
 
     number: int
     segment: bytes
@@ -80,8 +80,8 @@ class _Round(NamedTuple, Generic[To]):
 class SeenLog(Generic[To]):
     """Answers `first_seen` requests on one deduplication set, from a cache of the set's log.
 
-    At most one Read or Append is in flight. `on_segment(new log length, batch)` is called for each
-    batch of keys that is added to the cache.
+    Only one read of the log or append to it runs at a time. Whenever a batch of keys is added to
+    the cache, `on_segment` is called with the log's new length and the batch.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class SeenLog(Generic[To]):
         return []
 
     def expire(self, now: float) -> list[Reply[To]]:
-        """Answer the waiting requests whose time is up."""
+        """Return a timeout or "still loading" reply for each queued request past its deadline."""
         late = LOADING if self._is_loading and self.length else TIMED_OUT
         replies = [Reply(one.to, late) for one in self._queue.rows if one.deadline <= now]
         if replies:
@@ -162,7 +162,7 @@ class SeenLog(Generic[To]):
         return []
 
     def on_appended(self, is_stored: bool) -> list[Reply[To]]:
-        """Finish a log append: return its replies if it succeeded, or else retry its requests."""
+        """Return replies to the requests that awaited a log append; on conflict, requeue them."""
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:
@@ -199,7 +199,7 @@ class SeenLog(Generic[To]):
         return round_
 
     def _decide(self, entry: Entry, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
-        """Return whether `entry`'s caller is first for each key, and its newly granted keys."""
+        """Return an "is new" flag for each key of a request, and the key hashes to be logged."""
         digests, caller = split_digests(entry.digests), entry.caller
         flags, granted = bytearray(), []
         for digest, stored in zip(digests, self.index.holders(digests), strict=True):

@@ -66,8 +66,8 @@ def check_first_seen(
 ) -> tuple[Verdict, ...]:
     """Check that deduplication reported each key as new exactly once, and that retries agreed.
 
-    `reports` lists false alarms about a corrupt set; each is a violation. If the simulator did
-    corrupt the set (`is_damaged`), calls may fail, but not answer wrongly.
+    `reports` lists the errors that wrongly called a set corrupt; any of them fails the check.
+    If the set was corrupted on purpose (`is_damaged`), calls may fail, but not answer wrongly.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

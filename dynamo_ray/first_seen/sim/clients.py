@@ -1,7 +1,7 @@
 """Simulated clients of the deduplication API `first_seen`. checks.py verifies their results.
 
-They retry calls in all supported ways: after an error, with a `call_id`, and as a rerun Ray task.
-They use two sets of seen keys: one is kept (and corrupted in some runs), one is repeatedly deleted.
+The clients repeat calls after an error, with the same `call_id`, and as a rerun Ray task would.
+They use two deduplication sets: they repeatedly delete one, and in some runs corrupt the other.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class FirstSeenWorkload:
             worker.start(self._run(worker))
 
     def final_check(self) -> None:
-        """Retry the unanswered calls, then clear the coordinators' caches and query every key."""
+        """Retry unanswered calls, then query every key with empty caches to expose lost keys."""
         if not self.clients or self._has_lost_data:
             return
         for worker in self.clients:
@@ -158,7 +158,7 @@ class FirstSeenWorkload:
 
 
 def draw_first_seen_plan(world: World) -> Plan:
-    """Draw a run's parameters, with `first_seen` clients and one client of linearizable keys."""
+    """Choose random parameters for a simulation that tests `first_seen` deduplication."""
     plan, rng = draw_plan(world), world.stream("first seen")
     return replace(
         plan,
