@@ -133,9 +133,9 @@ async def restore(
     """Restore a backup into a running cluster, which may have a different number of nodes.
 
     By default the backup is merged in: later changes and deletes are kept, and counted in the
-    report. With --overwrite, those changes and deletes are undone. Keys created after the backup are
-    always kept. The whole backup is verified before anything is written. Requires access to the Ray
-    cluster.
+    report. With --overwrite, those changes and deletes are undone. Keys created after the backup
+    are always kept. The whole backup is verified before anything is written. Requires access to the
+    Ray cluster.
 
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.
