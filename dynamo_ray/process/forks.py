@@ -1,6 +1,6 @@
 """Keeps a forked process from using the state of its parent.
 
-State is also tied to the process id, as servers such as uWSGI fork without Python's fork hooks.
+Forks are detected by `os.register_at_fork` hooks, and by process id, as uWSGI skips those hooks.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _inherited: list[object] = []
 class PerProcess(dict[int, T]):
     """A dict keyed by process id, so that a forked child does not use its parent's value.
 
-    A child must neither use nor free an inherited value, whose sockets the parent still uses.
+    The child never frees the parent's value, because the parent still uses the sockets in it.
     """
 
     def __init__(self) -> None:
@@ -53,9 +53,9 @@ def may_fork_without_hooks() -> bool:
 
 
 def has_inherited_ray() -> bool:
-    """Return whether this process has inherited its Ray connection through a fork.
+    """Return whether this process is a forked child that still has its parent's Ray connection.
 
-    This needs no hook, so it also notices a fork before the import of this module.
+    The check works even if the fork happened before this module was imported.
     """
     worker = ray_internals.connected_worker()
     return worker is not None and _is_inherited(worker, os.getpid())
@@ -67,7 +67,7 @@ def _is_inherited(worker: Any, pid: int) -> bool:
 
 
 def _has_lost_ray_threads() -> bool:
-    """Return whether Linux shows that this process is a fork in which Ray's threads do not run."""
+    """Return whether this process is a forked child without Ray's threads, according to /proc."""
     try:
         flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
         threads = list(Path("/proc/self/task").iterdir())

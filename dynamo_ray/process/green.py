@@ -161,7 +161,7 @@ class Completion:
             waiter[0].wake(waiter[1])
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until `set` is called. Return False on timeout, or in a child forked meanwhile."""
+        """Wait for `set`. Return False on timeout, or in a child process forked during the wait."""
         library = _library()
         if library is not None and (waker := _waker_of(library)).can_switch():
             semaphore = waker.library.semaphore(0)

@@ -1,4 +1,4 @@
-"""Runs a function in a new Python process, also from forks, greenlets and embedded interpreters."""
+"""Runs a function in a new Python process. Works after a fork, in greenlets and under uWSGI."""
 
 from __future__ import annotations
 

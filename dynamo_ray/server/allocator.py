@@ -1,7 +1,7 @@
 """Keeps malloc in a server process from returning large buffers to the operating system.
 
-glibc returns such a buffer as soon as it is freed, so the next large value is copied into new
-pages, which takes over ten times as long. Client processes keep glibc's default behaviour.
+By default, glibc returns a large buffer as soon as it is freed. Copying the next large value then
+needs new pages, and takes over ten times as long. Client processes keep the default.
 """
 
 from __future__ import annotations

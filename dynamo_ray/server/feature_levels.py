@@ -1,7 +1,7 @@
 """Tracks the feature levels of other members, to decide when a server may use new features.
 
-Nodes of old releases do not publish their level in the view, so the server infers it from their
-status, which it requests. The decisions are made in core/membership/levels.py.
+Nodes of old releases do not publish their level in the view, so the server asks for their status
+and infers the level. The decisions are made in core/membership/levels.py.
 """
 
 from __future__ import annotations

@@ -26,8 +26,8 @@ def ask(
 ) -> int:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The peer ignores the request after `timeout_s`. The Failure is reported `straggler_s` later, in
-    case a reply is still in transit. Returns the call's id, or 0 if the request was not sent.
+    The peer ignores the request after `timeout_s`. This side waits an extra `straggler_s`, in case
+    a reply is still in transit. Returns the call's id, or 0 if the request was not sent.
     """
     if peer is None or peer.connection is None:
         if peer is not None:

@@ -119,9 +119,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Finish `scan_covered`: pass the last overwritten key states to `on_replaced`.
+        """Pass each state left over from `scan_covered` to `on_replaced`, unless it is current.
 
-        The node needs them to recognise retried puts. Call this once, after replaying the log.
+        This lets the node recognise retried puts. Call this once, after replaying the log.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -65,8 +65,8 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record in the file ENDED that an exited node's log was fsynced, so a restart can trust it.
 
-    `synced` is the result of `sync_log`. `earlier` is the hex incarnation id of the run before the
-    one that exited. The caller must lock the directory.
+    `synced` is the result of `sync_log`. Does nothing if the incarnation id on disk is still
+    `earlier` (hex), the id that the node found at startup. The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.
@@ -104,7 +104,7 @@ def has_voted(disk: Disk) -> bool:
 
 
 def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
-    """Create the marker file EARLIER, if needed, to keep the data readable by releases before 0.3.
+    """Create the marker file EARLIER if the data must stay readable by releases before 0.3.
 
     `is_founder` says whether the node is one of the cluster's first nodes. Call this before opening
     the store. Raises WriteFailedError if not even an empty file can be created.

@@ -19,7 +19,7 @@ BYTES_MAX = 256 * 1024 * 1024
 
 
 def save_puts(disk: Disk, puts: Mapping[bytes, bytes]) -> None:
-    """Durably save recent put ids and their dots, to recognise retries after a restart."""
+    """Durably save the ids and versions of recent puts, to recognise retries after a restart."""
     rows = b"".join([put_id + dot for put_id, dot in puts.items()])
     replace_file(disk, PATH, add_checksum(rows))
 

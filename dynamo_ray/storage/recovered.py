@@ -13,7 +13,7 @@ class Recovery:
     """The data that recovery loaded from a node's directory, and the problems that it found.
 
     maps         one {key: state} dict per partition
-    hints        for each key held with hints, the ids of the owners that it is kept for
+    hints        for each key awaiting hinted handoff, the ids of the nodes to deliver it to
     quarantined  the partitions that are known to have lost data
     suspect      True if data was lost, but the affected partitions are unknown
     damages      the corrupt or missing data, excluding writes torn by an ordinary crash

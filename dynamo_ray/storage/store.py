@@ -205,9 +205,9 @@ class Store:
         self._closed_at = -1
 
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Return a temporary incarnation id, which is not saved, for a node whose disk is full.
+        """Sync the log, and return a temporary incarnation id without saving it.
 
-        The node may use this id to serve reads, but not writes. This also syncs the log.
+        With this id, a node whose disk is full may serve reads, but not writes.
         """
         if self._disk.exists(UNSYNCED):
             reason = "an earlier fsync failed, so the log must be rewritten first"
@@ -219,7 +219,7 @@ class Store:
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The incarnation id of the node's previous run, or b"" once this run has saved its own."""
+        """The incarnation id found on disk at startup, or b"" once a new id has been saved."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:
@@ -250,7 +250,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Lend the log to the C fast path. Return the log's state, or None if not allowed."""
+        """Lend the log to the C fast path. Return the log's state, or None if C may not append."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 
@@ -272,7 +272,7 @@ class Store:
             return self._ready.sync()
 
     def begin_snapshot(self) -> SnapshotWriter:
-        """Start a snapshot of the whole log, aborting any unfinished one. Return its writer."""
+        """Abort any unfinished snapshot, and return a writer for a new snapshot of all data."""
         if self._snapshot is not None:
             self._snapshot.is_aborted = True
         self._update_covered()

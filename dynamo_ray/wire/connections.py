@@ -29,7 +29,7 @@ Handler = Callable[["Connection", int, int, list[Any]], None]
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    A hook with a `bind` method can also get its input directly from the event loop's C poller.
+    If it defines `bind`, the event loop can also pass it messages in C, without running Python.
     """
 
     in_order: bool
@@ -167,7 +167,7 @@ class Connection(LendableConnection):
         return refusal
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Check that the C fast path may send requests. Return (last call id, remote time in ms).
+        """Return what C code needs to encode requests: (last call id, other side's clock in ms).
 
         Returns None if the connection is closed, or has too many pending calls or unsent bytes.
         """
@@ -178,7 +178,7 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Check that a request can be sent at once. Return (last call id, remote time in ms).
+        """Return (last call id, other side's clock in ms), to encode a request for `send_now`.
 
         Returns None if the connection is closed, or if the request would have to be queued.
         """

@@ -1,4 +1,4 @@
-"""The event loop of members: asyncio's own loop, with a selector that serves requests in C.
+"""The servers' event loop: a standard asyncio loop whose selector serves requests in C.
 
 While the loop waits, the selector reads, handles and answers simple requests without running Python
 (native/loop/inline_server.h). It returns to asyncio for timers, other sockets and all other
@@ -29,7 +29,7 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop: an InlineLoop, which serves requests in C, or else a uvloop loop."""
+    """Return a new InlineLoop, which serves requests in C, if possible; otherwise a uvloop loop."""
     # gevent and eventlet replace the selector and the sockets on which the InlineLoop is built.
     return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
@@ -47,7 +47,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
-        """Set a hook to run before each I/O wait. It may return a callback for after the wait."""
+        """Call `on_wait` before each wait for I/O, and any callback it returns after the wait."""
         self._waits.on_wait = on_wait
 
     def admit_callers(
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def signal_inline(self, fd: int) -> InlineConnection:
-        """Register a worker thread's wake-up `fd` with the C fast path, ahead of asyncio."""
+        """Let the C fast path watch `fd`, on which a worker thread signals finished work."""
         inline = self._connections[fd] = self._wrap(self.inline_server, None)
         return inline
 
@@ -128,7 +128,7 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
         """Wait for I/O, and let application threads use the event loop's sockets in the meantime.
 
-        Returns the next poll's timeout: 0 after waiting, or `timeout` if `on_wait` lent no socket.
+        Returns the time left to wait: 0, or all of `timeout` if the sockets could not be shared.
         """
         try:
             take_back = on_wait()

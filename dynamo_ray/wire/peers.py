@@ -98,7 +98,7 @@ class Peer(Channel):
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
     def delegate_pings(self, incoming: Connection) -> None:
-        """Treat the remote member's pings on `incoming` as heartbeats, so fewer need be sent."""
+        """Count pings received on `incoming` as heartbeats, so that this side can ping less."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:

@@ -2,7 +2,7 @@
 
 A listener that uses TLS accepts its sockets here, not through an asyncio server. An asyncio server
 reports a connection only after its TLS handshake, so the listener could not limit the number or the
-duration of unfinished handshakes. On asyncio's own loop, plaintext listeners use this module too.
+duration of unfinished handshakes. Plaintext listeners use this module too, except on uvloop.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class LocalConnection:
     def admit_callers(self, loop: InlineLoop) -> Any:
         """Share the coordinator's C fast path with application threads while `loop` is idle.
 
-        Returns the C connection that those threads must use, or None if they may not run now.
+        Returns the C connection for those threads, or None if the fast path cannot be shared now.
         """
         if self._fast_path is None or not self.connected:
             return None

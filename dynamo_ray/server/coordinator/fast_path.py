@@ -207,7 +207,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Share the C fast path with application threads while `loop` is idle, or return False."""
+        """Let application threads use the C fast path while `loop` is idle. True on success."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -336,7 +336,7 @@ class CoordinatorFastPath:
         return sent
 
     def forget(self) -> None:
-        """Discard the C code's cached preference lists, and finish its requests in Python.
+        """Discard the preference lists cached in C, and move unfinished requests to Python.
 
         Call this whenever the ring, the connections or the set of suspected nodes changes.
         """

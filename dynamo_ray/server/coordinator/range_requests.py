@@ -1,7 +1,7 @@
 """Serves prefix queries (key listings) at a coordinator, using core/scan/ranging.py.
 
 These queries bypass the state machine for gets and puts, but use the same connections to the nodes.
-They change no live value, so a client that gets no reply can simply retry.
+They never change an unexpired value, so a client that gets no reply can simply retry.
 """
 
 from __future__ import annotations

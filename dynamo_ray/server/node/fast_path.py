@@ -95,7 +95,7 @@ class NodeFastPath:
         inline.bind(self._compiled.path, self, 0)
 
     def lend(self) -> Serving:
-        """Prepare the C code to serve requests. Return which it may serve: all, writes or none."""
+        """Prepare the C fast path. Return what it may serve: all requests, only writes or none."""
         # The inline server reads the clocks itself.
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
@@ -121,7 +121,7 @@ class NodeFastPath:
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
         """Update the node's Python state after the C fast path has served a batch of requests.
 
-        `deferred`, if given, is a connection whose writes Python must still log and answer.
+        If C left some writes for Python to log and answer, `deferred` is their connection.
         """
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)

@@ -50,7 +50,7 @@ class BorrowedPeers(dict[bytes, Connection | None]):
 
 
 class BorrowedOwner(NamedTuple):
-    """The Python objects that C code needs to serve linearizable writes, in its struct's order."""
+    """The objects that C needs for linearizable writes. The field order must match the C struct."""
 
     lender: InlineWrites
     me: bytes
@@ -111,9 +111,9 @@ class InlineWrites:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
-        """Finish a run of the C fast path: record its I/O, and do the work it left to Python.
+        """Take the log and the connections back from the C fast path, and finish its work.
 
-        `deferred` is that work. `end` is the log's position after the C code's appends.
+        `deferred` lists the effects that Python must perform. `*end` says where the log now ends.
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
@@ -121,6 +121,6 @@ class InlineWrites:
 
 
 def _on_answer(on_peer: Callable[..., None], sent: tuple[bytes, Accept], *answer: Any) -> None:
-    """Pass the decoded reply, or the Failure, of a request sent by C code to `on_peer`."""
+    """Call `on_peer` with the decoded reply to a request that C code sent, or with a Failure."""
     on_end = partial(on_peer, *sent)
     (on_end if len(answer) == 1 else decoding(on_end))(*answer)

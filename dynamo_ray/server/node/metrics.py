@@ -1,4 +1,4 @@
-"""A storage node's metrics of the requests from other members: latencies and refusals."""
+"""Latency and refusal metrics for the requests that a storage node gets from other members."""
 
 from __future__ import annotations
 

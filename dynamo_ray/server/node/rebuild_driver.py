@@ -44,9 +44,9 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Continue rebuilding a partition after this node stored or refused a peer's keys.
+        """Continue a rebuild once this node has stored or refused keys fetched from a replica.
 
-        This imitates `Connection.reply`: `call` is the partition, and `kind` the reply's type.
+        The node calls this in place of `Connection.reply`, with the partition number as `call`.
         """
         # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))

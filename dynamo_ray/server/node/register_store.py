@@ -201,9 +201,9 @@ class RegisterStore:
         self._maybe_snapshot()
 
     def _plain_log(self) -> DurableLog | None:
-        """Return the log if it is ready for direct appends, or else None.
+        """Return the log if C code may append to it, or else None.
 
-        It is not ready while an append might also have to update the store's metadata files.
+        Only Python may append while the store's metadata files might need an update too.
         """
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 

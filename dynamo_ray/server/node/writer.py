@@ -38,7 +38,7 @@ class Writer(Generic[Record]):
     - `size_of(record)` returns a record's size in bytes.
     - `is_inline(size)` decides whether a batch is written on the event loop instead of in a thread.
     - `soon(callback)` schedules a callback for the end of the current loop iteration.
-    - `start(records)` may begin to write a batch in the background, and then returns True.
+    - `start(records)` tries to start a background write, and returns whether it started.
     """
 
     def __init__(
@@ -164,7 +164,7 @@ class Writer(Generic[Record]):
         self._in_thread(write, lambda working: self._on_end(records, size, working.result))
 
     def on_background_end(self, records: list[Record], is_written: bool) -> None:
-        """Complete a background append, or retry it in the log's thread if it wrote nothing."""
+        """Handle the result of a background append. If it failed, retry in the log's thread."""
         size = sum(map(self._size_of, records))
         if is_written:
             self._on_end(records, size, lambda: None)

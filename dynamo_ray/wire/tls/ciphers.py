@@ -29,7 +29,7 @@ class Cipher(Protocol):
 
 
 class PythonCipher:
-    """The fallback Cipher. It uses Python's `ssl`, and so releases the GIL and handles signals."""
+    """The fallback Cipher, using `ssl`. Other threads and signal handlers can run during a call."""
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
