@@ -62,7 +62,7 @@ class _Shared(BlockingMethods):
         return f"{type(self).__name__}({self._key!r})"
 
     def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
-        """Fetch and show the contents in a notebook. `repr` does no I/O, as loggers call it."""
+        """Read and show the contents in a notebook. Unlike `repr`, which logs use, it does I/O."""
         contents = bool(self) if isinstance(self, SharedFlag) else self.read()
         printer.text(f"{self!r}: {shown(contents)}")
 

@@ -48,7 +48,7 @@ class QueuedChange:
     def expire(self) -> None:
         """Fail this CRDT update with a time-out error.
 
-        Does nothing if the update was sent in a request that will itself time out soon enough.
+        If the update was already sent, this acts only if the request could outlast the deadline.
         """
         if self.result.done():
             return
@@ -69,7 +69,7 @@ class _Batch:
 
 
 class ChangeQueue:
-    """Queues and batches a client's CRDT updates. Copies made by `with_options` share the queue."""
+    """Queues and batches the CRDT updates of a client and of its `with_options` clones."""
 
     def __init__(self) -> None:
         self._schedules: dict[bytes, Schedule[QueuedChange]] = {}

@@ -1,6 +1,8 @@
-"""Refuses plain puts and deletes on CRDT keys, because they would undo removals or lose additions.
+"""Tracks the keys that a client has used as CRDTs, so that it can refuse to overwrite them.
 
-Nodes do not know value types and puts read nothing, so a client guards only CRDTs that it has used.
+A plain put or delete of a CRDT could bring back removed items, or lose added ones. Nodes cannot
+prevent that, because they treat all values as bytes. A check costs the client an extra read, so it
+checks only the keys tracked here.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@
     removal      get ─► put the removals, or the whole value if that is small
     assignment   reserve ids ─► get ─► put the addition and the removal, or the whole value
 
-These deltas pile up as siblings until a client merges them (*compaction*). So that only one client
-compacts a large value, each first writes a notice and checks for others' (crdt/logic/policy.py).
-With a TTL, every edit compacts or waits for a compaction, so that all entries expire together.
+These deltas pile up as siblings until a client merges them (*compaction*). Clients announce the
+compaction of a large value first, so that only one performs it (crdt/logic/policy.py). With a TTL,
+every edit compacts or waits for a compaction, so that all entries expire together.
 
 No put's content depends on its own version id (dot), so a retry that is stored twice is harmless.
 """
@@ -217,10 +217,7 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return the additions of this edit as a CRDT delta.
-
-        The delta also marks as seen the ids of this edit's bookkeeping puts (compaction notices).
-        """
+        """Return this edit's additions as a CRDT delta, with all ids it reserved marked as seen."""
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
@@ -328,7 +325,7 @@ class _Change:
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
         """Wait until another client has merged the put `change` into the CRDT and renewed its TTL.
 
-        Returns None on success. Otherwise returns the latest read, for the caller to do so itself.
+        Returns None on success. Otherwise returns the latest read; the caller must renew the TTL.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -369,7 +366,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Write the whole edited CRDT to renew its TTL, and tell clients that wait for that."""
+        """Rewrite the whole edited CRDT to renew its TTL, then notify any waiting clients."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -389,7 +386,7 @@ class _Change:
         return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
-        """Prepare the next attempt after a put was refused for the number or size of siblings."""
+        """Back off or merge the key's siblings, after a put exceeded the sibling limits."""
         if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
             self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
@@ -410,7 +407,7 @@ class _Change:
     async def _await_compaction(self) -> Found | None:
         """Wait for another client to merge the key's siblings.
 
-        Returns None if that makes progress. Otherwise returns a read, for the caller to merge.
+        Returns None if other clients are making progress, or else the latest read of the key.
         """
         found = await self._get()
         state = state_of(found)

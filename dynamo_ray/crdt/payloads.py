@@ -49,7 +49,7 @@ def merged_payload(payloads: Iterable[bytes]) -> bytes:
 
 
 def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
-    """Merge the CRDT states among `siblings`. Return the merged value, then the other siblings.
+    """Return `siblings` with all CRDT states merged into a single sibling, which comes first.
 
     The merged value may be copied to any key. The siblings are returned unchanged if one of them is
     damaged or has a newer format, or if the merged value would be longer than `max_bytes`.

@@ -29,7 +29,7 @@ _proposals_of = attrgetter("keys", "partitions", "ballots", "contents", "bases")
 
 
 class CompiledBulkRules(BulkRules):
-    """Proposes and accepts batches of Paxos writes in C. Falls back to Python to reject a write."""
+    """Proposes and accepts batches of Paxos writes in C. Rejections are left to the Python code."""
 
     def __init__(self, compiled: Library) -> None:
         self._compiled = compiled

@@ -75,7 +75,7 @@ class FairQueue:
         return (count + 1) * clients <= limit
 
     def is_light(self, request: QueuedRequest) -> bool:
-        """True if a request may skip the queue, because its client asks for very little in all."""
+        """True if a request may skip the queue: it is small, and its client is nearly idle."""
         message = request.message
         if request.client in self._queues:
             return False

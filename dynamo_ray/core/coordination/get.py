@@ -2,7 +2,7 @@
 
 An owner counts towards R only if it cannot have lost writes. If fewer than R count, a strict get
 fails. A sloppy get then reads from fallback replicas too, and flags the values as possibly stale
-("degraded"). Keys that it does not find fail, as they may exist elsewhere (Dynamo §4.5, §5).
+("degraded"). It returns an error for a key not found, which may exist elsewhere (Dynamo §4.5, §5).
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ class MintedKeys:
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
         """Record the versions that a node created for a batch of puts. `w` is the write quorum.
 
-        If a put may be applied twice (a retry, or `may_repeat`), its clock is tagged so that
-        duplicates can be recognised. Returns True if the node must be sent the tagged versions.
+        If the puts are retries or `may_repeat` is set, their vector clocks get a tag that
+        identifies duplicates. Returns True if the node's own copies still lack that tag.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.
@@ -61,7 +61,7 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge in the reply of a second node that assigned versions to the same puts.
+        """Merge in the versions from a late reply, when two nodes have applied the same puts.
 
         Returns True if that changed any of the states that are to be replicated.
         """

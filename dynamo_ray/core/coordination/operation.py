@@ -137,7 +137,7 @@ def calls_of(
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
-    """Return the recipients of the messages `sent`, and the owners named in their hints."""
+    """Return the nodes that `sent` is addressed to, directly or through hinted handoff."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -104,7 +104,7 @@ class Put:
     def on_split(self, node: bytes) -> bool:
         """Handle `node`'s reply that the batch's keys no longer have the same preference list.
 
-        Return True if the caller may now split the batch, because no other node is applying it.
+        Return True if the caller may split the batch now: no other node is still applying the puts.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -298,7 +298,7 @@ class Put:
     def _reassign_stand_ins(self) -> list[OperationEffect]:
         """Reuse fallback replicas that are no longer needed, for owners that still lack the put.
 
-        A fallback replica is no longer needed once its original owner has acknowledged the put.
+        A fallback replica is free once both it and the owner that it covered have stored the put.
         """
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []

@@ -11,9 +11,9 @@ from dynamo_ray.core.messages.read_replies import AgreedValue, agreed_value, mos
 
 
 class QuorumRead:
-    """A read of linearizable keys that collects replies until a majority agrees, or cannot.
+    """Collects the owners' replies to a read of linearizable keys, until a majority agrees.
 
-    A failed request also ends the read. Keys that are not in `agreed` then need a Paxos round.
+    Gives up if a request fails or agreement is impossible. Keys not in `agreed` need a Paxos round.
     """
 
     __slots__ = ("_max_replies", "_quorum", "agreed", "is_over", "replies", "rows")

@@ -73,7 +73,7 @@ class Speculation:
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record fast-path puts to `node`, whose number and latencies determine when to hedge."""
+        """Update the hedging budget and `node`'s latency estimate after `mints` fast-path puts."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         self._sample(node, took_s)
 

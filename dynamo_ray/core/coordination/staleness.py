@@ -144,8 +144,7 @@ class Probes:
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
         """Record the timings of one test write and one test read, to estimate staleness.
 
-        Both lists have an item per replica. `copies` starts with the replica that was written
-        first.
+        `copies` has the write to each replica, the original first, and `reads` the read from each.
         """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}
@@ -188,8 +187,8 @@ EDGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 10_000)
 class StaleReads:
     """Counts a coordinator's reads, and keeps a histogram of the age of the writes they missed.
 
-    A missed write is detected when a node's late reply contains a write that is older than the read
-    but was not in the client's answer.
+    A read has missed a write if the client's answer lacked it, although the write is older than the
+    read. The coordinator learns of this from nodes that reply after it has answered.
     """
 
     __slots__ = ("_counts", "reads")

@@ -128,7 +128,7 @@ class Acceptor:
         return [(partition, key, None) for key in stored if key != META_KEY and key not in keep]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (replica's index in the ring, ownership version)) per local replica."""
+        """Yield (partition, (replica id, ownership version)) for each replica on this node."""
         for slot in placement.ring.slots_of(self._me):
             published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
@@ -152,7 +152,7 @@ class Acceptor:
     def effective_meta(self, partition: int) -> PartitionMeta:
         """Return a partition's Paxos metadata, updated to say whether this node may vote now.
 
-        This can be ahead of the log if the node is new, or has just received the replica's state.
+        A node that is new, or has just received the replica, may vote before its log says so.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -332,7 +332,7 @@ class Acceptor:
     def forget(self, deletions: list[Row], removed: Iterable[Removed]) -> list[PersistVotes]:
         """Garbage-collect the Paxos state of some keys. Return the records to log.
 
-        Each partition's metadata keeps the highest promise, operation id and version in `removed`.
+        The removed keys' highest ballot, operation id and version are saved per partition.
         """
         rows: list[Row] = []
         for partition, group in groupby(sorted(removed, key=itemgetter(0)), itemgetter(0)):

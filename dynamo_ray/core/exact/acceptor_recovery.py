@@ -5,8 +5,8 @@ owners to overlap with every majority. Those owners first store the new id, so t
 the lost node no longer count. The acceptor then logs the state and starts to vote.
 
 A node with an outdated ring could try to recover a replica that it no longer owns, and its new id
-would lock out the real owner. So a healthy acceptor that agrees on the partition's owners must
-store the id first, unless N = 1 or an operator has accepted data loss.
+would lock out the real owner. So the id goes first to a healthy acceptor, which stores it only if
+both agree on the owners. This check is skipped if N = 1 or an operator has accepted data loss.
 
 If too many other owners have lost their state too, recovery waits until an operator accepts the
 data loss, and then merges what remains. With N = 1 it needs no operator, and uses copies left over
@@ -75,8 +75,8 @@ class Recovery:
     def add_current_spares(self, own: Watermark) -> None:
         """Recover Paxos state from the copies that other nodes kept after transfers (N = 1).
 
-        A copy could revive deleted keys, and is skipped, if it has seen less garbage collection
-        than another copy or than this node, whose progress is `own`.
+        Skips outdated copies, which could revive deleted keys. A copy is outdated if its garbage
+        collection watermark is behind another copy's, or behind this node's (`own`).
         """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):

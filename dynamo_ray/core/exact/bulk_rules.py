@@ -76,8 +76,8 @@ class BulkRules:
     ) -> list[Proposal]:
         """Build Paxos proposals for those writes of a batch that can skip the prepare phase.
 
-        `rows` are the indexes of the candidates in `message`, which must have distinct keys. Each
-        proposal uses up a ballot promised in advance, or the local `acceptor` promises a new one.
+        `rows` selects writes from `message`, at most one per key. A proposal takes the ballot that
+        a majority promised in advance, if any, or else a new one promised by the local `acceptor`.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:
@@ -121,9 +121,9 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """Return whether a new key's `content` cannot conflict with a purged key of the same name.
+    """True if `content` is safe for a new key that may have been garbage-collected before.
 
-    Its version number must exceed those of purged keys, and it must refuse retries of their writes.
+    It must have a higher version than all collected keys, and reject retries of writes to them.
     """
     new = decode_content(content)
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id

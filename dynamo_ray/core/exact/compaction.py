@@ -1,6 +1,6 @@
 """Garbage-collects tombstones of linearizable keys while a minority of their owners is down.
 
-An owner that is down may hold values deleted since, so tombstones normally stay until it is back. A
+Tombstones normally stay while an owner is down, because it may still hold the deleted values. A
 compaction replaces all of a partition's tombstones with one Paxos ballot, the *cutoff*: an owner
 that does not store a key then answers as if it had accepted a tombstone under that ballot.
 

@@ -2,7 +2,7 @@
 
 Besides the value, the content stores the ids and results of recent writes, so that a retry gets the
 same result and is not applied twice. An id is kept until its client reports the write as finished,
-or for about a minute. A write with an older id is refused, because it could be a duplicate.
+or for about a minute. A write that arrives after that is refused, because it could be a duplicate.
 """
 
 from __future__ import annotations

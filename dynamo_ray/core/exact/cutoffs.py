@@ -1,8 +1,8 @@
 """Runs compactions on a node: removes tombstones of linearizable keys while a replica is down.
 
-A compaction (compaction.py) replaces a partition's tombstones with one Paxos ballot, the *cutoff*,
-at which all absent keys count as deleted. Earlier releases ignore it and could revive those keys.
-So a node compacts only once all nodes support cutoffs, and its data directory requires them.
+A compaction (compaction.py) replaces a partition's tombstones with one Paxos ballot, the *cutoff*.
+Older releases ignore cutoffs, and could revive the deleted keys. So a node compacts only after all
+nodes support cutoffs, and it has marked its data directory so that older releases refuse it.
 """
 
 from __future__ import annotations

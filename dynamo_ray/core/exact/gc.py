@@ -6,13 +6,13 @@
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
 no longer be retried. A value without a TTL is in no index, and costs nothing.
 
-To save a Paxos round, a busy node keeps a small expired value until its tombstone could be removed
-too. It also batches keys by partition, as each removal logs the partition's GC watermark.
+A busy node delays removing a small expired value until both steps fit in one Paxos round. Keys are
+batched by partition, because each removal also logs the partition's metadata.
 
 The partition's first reachable owner does this work. The others step in later, in case it lacks the
-key or has failed. If an owner blocks tombstone removal for long, a compaction bypasses that owner.
+key or has failed. If an owner stays unavailable, compaction.py removes tombstones without it.
 
-The work runs in short steps that grow with the client load, so that removal keeps up with writes.
+Collection runs in small batches, which grow with the client load to keep up with writes.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class GarbageCollector:
     def _compact(self, now_ms: int) -> list[Effect]:
         """Start the compactions that are due.
 
-        They remove tombstones while an owner is down, and run again to clean up once it is back.
+        A compaction removes tombstones while an owner is down, or updates that owner on its return.
         """
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick

@@ -64,7 +64,7 @@ Queues = defaultdict[QueueId, dict[bytes, None]]
 
 
 class Tombstones(NamedTuple):
-    """Proposals that delete expired values: the columns of an Accept, and the last write times."""
+    """A batch of Paxos proposals that delete expired values. Each list has one item per key."""
 
     keys: list[bytes]
     partitions: list[int]
@@ -74,7 +74,7 @@ class Tombstones(NamedTuple):
     written_ms: list[int]
 
     def where(self, flags: Sequence[bool]) -> Tombstones:
-        """Return the proposals whose flag is true."""
+        """Return a batch of only those proposals `i` for which `flags[i]` is true."""
         return Tombstones._make([*compress(column, flags)] for column in self)
 
 
@@ -141,10 +141,10 @@ class GarbageRules:
 
 
 def _examine(acceptor: Acceptor, place: KeyRef, timing: Timing) -> tuple[Garbage, int, int] | None:
-    """Return (kind, ms until due, extra ms) if a key is or will be garbage. Update its TTL timer.
+    """Return (kind of garbage, ms until removal is due, grace period in ms) for a key, or None.
 
-    The first time is negative if the key is overdue. This node waits for the extra time as well,
-    so that another owner can remove the key first.
+    The ms until removal are negative if it is overdue. The grace period is a further wait, which
+    lets another owner remove the key first. Also updates the key's TTL timer.
     """
     partition, key = place
     register = None if key == META_KEY else acceptor.registers.maps[partition].get(key)

@@ -33,7 +33,7 @@ COMMITTED = 2  # a transfer's target has the votes, but may not use them until i
 class Watermark(NamedTuple):
     """The highest promised ballot, operation id and version of garbage-collected linearizable keys.
 
-    New keys start from these values, so that they never go backwards for a recreated key.
+    New keys start from these values, so a key that is deleted and recreated never reuses old ones.
     """
 
     promised: bytes = NO_BALLOT
@@ -81,8 +81,8 @@ class PartitionMeta(NamedTuple):
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
         """Return metadata that makes this node the Paxos voter for a replica that it now owns.
 
-        `slot` is the replica's id, `generation` the new version of its ownership record, and
-        `index` its place in the owner list. Nothing changes if the node lacks its Paxos state.
+        `slot`, `generation` and `index` are the replica's id, new ownership version and position in
+        the owner list. Returns `self` if this node lacks the replica's Paxos state.
         """
         # The node has them if it had them in the previous generation, or got them in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)

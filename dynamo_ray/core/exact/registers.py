@@ -87,7 +87,7 @@ class Registers:
         return PersistVotes(self._position, partitions, keys, states)
 
     def remove(self, deletions: list[Row], watermarks: list[Row]) -> PersistVotes:
-        """Like `put`, for garbage-collected keys and the metadata with their new GC watermarks.
+        """Delete keys, and store their partitions' new GC watermarks. Return the record to log.
 
         Requests for other keys need not wait for this fsync: a watermark that is too high is safe.
         """

@@ -1,14 +1,14 @@
 """Garbage-collects expired values and tombstones of linearizable keys, in batched Paxos rounds.
 
-- An expired value is replaced by a tombstone at a majority, without a prepare if bulk_rules.py
-  allows. If all owners accept the tombstone and it is old, a Forget message removes it at once.
-- An old tombstone is read from all owners, and removed if they accepted it under the same ballot.
-  Otherwise a full Paxos round first makes them agree.
-- A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
+1. A majority of the key's owners replace an expired value with a tombstone.
+2. A tombstone is removed once the key's last write is too old for a client to retry. All owners
+   must have accepted the tombstone under the same ballot; if not, a round first makes them agree.
 
-If another owner has a later value, the round writes that back, so that this node's register is up
-to date and is not selected for removal again. The garbage collector, not this module, retries
-failed keys. Clients' operations do not wait for these rounds, and preempt them with higher ballots.
+A round that finds a newer value at another owner commits that value instead, so that this node
+stops treating the key as garbage. Clients' operations never wait for a round: they preempt it with
+a higher ballot. gc.py chooses the keys, and retries those that fail.
+
+compaction.py also uses these rounds, to repair keys whose copies differ between owners.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Remover:
         self.in_flight.clear()
 
     def remove(self, kind: Garbage, keys: Keys, nodes: list[bytes], now_ms: int) -> list[Effect]:
-        """Start to garbage-collect one `kind` of Paxos state, with the reachable owners `nodes`."""
+        """Start removing `keys`, all garbage of one `kind`. `nodes` are the reachable owners."""
         acceptor, proposer, out = self._acceptor, self._proposer, list[Effect]()
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             message = Forget(list(keys), list(keys.values()), [NO_BALLOT] * len(keys))
@@ -294,7 +294,7 @@ class Remover:
         return pages
 
     def _split(self, batch: PaxosBatch) -> list[Effect]:
-        """Retry a batch of keys as two smaller Paxos prepares, because its reply was too long."""
+        """Retry each half of a batch with a Paxos prepare, after a "reply too long" error."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]

@@ -76,8 +76,8 @@ class PendingOperation:
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Finish the operation, and add its `result` to the reply for the client.
 
-        `left_ms` is the value's remaining TTL. `forgotten` is the newest operation id that is too
-        old to deduplicate. The reply tells the client to give new operations later timestamps.
+        `left_ms` is the value's remaining TTL. Operation ids up to `forgotten` are too old to be
+        checked for duplicates, so the reply tells the client to use later ones.
         """
         if self.is_finished:
             return []

@@ -1,8 +1,8 @@
 """Keeps a backup of a partition's Paxos state while it moves between nodes, if N = 1.
 
-With one replica, an acceptor has no peers to recover from. If the source or the target is lost as a
-transfer completes, the other has the only copy. So the node that does not own the partition
-afterwards keeps its copy until the owner can vote in Paxos (see acceptor_recovery.py).
+With one replica, an acceptor has no peers to recover from. If either node is lost just as the move
+completes, the other has the only copy. So whichever node ends up without the partition keeps its
+copy as a backup, until the owner is able to vote (see acceptor_recovery.py).
 """
 
 from __future__ import annotations

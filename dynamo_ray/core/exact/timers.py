@@ -47,7 +47,7 @@ class Timers:
         self._due.discard(*place)
 
     def pop_due(self, now_ms: int, most: int) -> Keys:
-        """Unschedule and return up to `most` due keys. Those set far ahead may come early."""
+        """Unschedule and return up to `most` due keys. A long timer may fire early."""
         return self._due.pop_due(now_ms, most)
 
     def copy_to(self, other: Timers) -> None:

@@ -45,7 +45,7 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return what an edit can name to remove a CRDT entry: the entry, its dict field, or all."""
+    """Return the removal scopes that cover `entry`: itself, its dict field, and the whole CRDT."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -137,7 +137,7 @@ def _is_item_of(field: str, entry: Entry) -> bool:
 def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
     """Build a CRDT dict's {field: value} from its entries, sorted by field.
 
-    Among concurrent assignments to a field, a set value wins, or else the latest timestamp.
+    If a field has concurrent values, a nested set takes priority. Otherwise the last write wins.
     """
     fields: dict[str, Field] = {}
     sets: dict[str, set[Item]] = {}

@@ -40,7 +40,7 @@ def is_compaction_due(reserved: Dot) -> bool:
 
 
 def should_compact(state: State) -> bool:
-    """Return whether to merge a CRDT's siblings now: if many exist, it is cheap, or any expires."""
+    """True if a CRDT's siblings should be merged now: they are many, or small, or have a TTL."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True

@@ -27,7 +27,7 @@ Entry = Hashable
 
 
 class Kind(IntEnum):
-    """The type of a CRDT: set, dict or flag. A non-empty CRDT's entries determine its type."""
+    """The type of a CRDT: set, dict or flag. It is inferred from the entries, if there are any."""
 
     SET = 1
     DICT = 2
@@ -46,8 +46,8 @@ class Part:
 class Value:
     """The state of a CRDT set, dict or flag, as stored in one sibling or merged from several.
 
-    `clock_writers` is not part of the state. It holds the ids in the key's vector clock at the last
-    compaction, so that the next one can detect that the clock was pruned (compaction.py).
+    `clock_writers` is only bookkeeping: the writer ids in the key's vector clock when siblings were
+    last merged. compaction.py uses it to detect that the clock has been pruned since then.
     """
 
     kind: Kind = Kind.SET
@@ -76,7 +76,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`. The unique dot `reserved` determines their ids."""
+    """Return a CRDT delta that adds `entries`, with ids derived from the version id `reserved`."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -27,7 +27,7 @@ def additions_kept(model: Model) -> Iterable[str]:
 
 
 def removals_hold(model: Model) -> Iterable[str]:
-    """Check that items which an acknowledged removal observed are absent from the final value."""
+    """Report additions that are in a CRDT's final value although a successful call removed them."""
     for call, final in _acknowledged(model):
         for text in sorted(map(str, model.removed_by(call, call.read) & final.live)):
             yield f"{text} is there in the end, although {call} removed it"
@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield (call, changes in the CRDT's final value) for each successful CRDT call."""
+    """Yield each successful CRDT call, paired with the events seen by its key's final read."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:
