@@ -71,8 +71,8 @@ class FrameReader:
     ) -> list[Message]:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
-        Messages for which `take(payload)` returns True are left out. With `in_order`, `take` is not
-        called again once it declines a message other than a ping. Invalid data raises FrameError.
+        Messages for which `take(payload)` returns True are left out. With `in_order`, once `take`
+        declines a non-ping message, it sees no more of this chunk. Invalid data raises FrameError.
         """
         if self._fault:
             raise self._fault
