@@ -1,6 +1,6 @@
 """The rules for changing a cluster's settings: which changes are safe, and in which steps.
 
-A member keeps its settings for as long as it runs, so old and new settings meet during a rolling
+A member keeps its settings for as long as it runs, so old and new ones coexist during a rolling
 restart. Settings are named as in docs/reference/settings.md, for example "limits.value_bytes".
 """
 
@@ -66,7 +66,7 @@ def differences(old: Settings, new: Settings) -> dict[str, tuple[Any, Any]]:
 
 
 def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
-    """Return the settings `old` with the changes `given`, and dependent limits raised to fit."""
+    """Return `old` with the `given` values. Raising one limit may also raise related limits."""
     before, chosen = flat(old), flat(given)
     new = before | chosen
 
@@ -115,7 +115,7 @@ def _refusal(name: str, old: Any, new: Any) -> str:
 
 
 def weakenings(old: Settings, new: Settings) -> Iterator[str]:
-    """Yield a warning for each guarantee that changing from `old` to `new` settings weakens."""
+    """Yield a warning for each guarantee that is weaker with the `new` settings than with `old`."""
     levels = list(Durability.__members__)
     for name, (before, after) in differences(old, new).items():
         risk = _RISKS_OF_LESS.get(name, "") if after < before else ""
@@ -138,8 +138,8 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
 def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
     """Split a change of settings into safe steps, and return the settings for each rolling restart.
 
-    Time-outs can rise only gradually: nodes with the old settings keep tombstones for just their
-    own `max_message_lifetime_s`, and no message may outlive those (rule joint-removal).
+    Time-outs can rise only gradually. A node that has not restarted yet removes tombstones assuming
+    that no message outlives the old `max_message_lifetime_s` (rule joint-removal).
     """
     found = [_next_step(running, wanted)]
     while found[-1] != wanted:

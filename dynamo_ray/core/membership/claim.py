@@ -165,7 +165,7 @@ class _Flow:
         return self._excess[member], member
 
     def _edges_of(self, source: int) -> dict[int, int]:
-        """Map each node to which `source` can move a replica to that replica's index in `_arcs`."""
+        """Return the possible replica moves from `source`, as {target node: index in `_arcs`}."""
         edges: dict[int, int] = {}
         for arc in self._arcs_of[source]:
             for target in self._arcs[arc][1]:
@@ -174,7 +174,7 @@ class _Flow:
         return edges
 
     def _search(self, start: int, goal: int, parents: list[int | None]) -> list[int]:
-        """Return the nodes that a BFS from `start` to `goal` visits; put its tree in `parents`."""
+        """Search breadth-first for `goal`. Return the nodes reached, and set their `parents`."""
         parents[start], queue, edges = start, [start], self._edges
         for source in queue:
             if source == goal:

@@ -85,7 +85,7 @@ class FailureDetector:
         self.suspected &= wanted
 
     def on_heard(self, node: bytes, at: float) -> bool:
-        """Record a message from `node` at time `at`. Return True if that ends its suspicion."""
+        """Record a message from `node` at time `at`. Return True if it stops being suspected."""
         history = self._histories.get(node)
         if history is None or at < history.last:
             return False

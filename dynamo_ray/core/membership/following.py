@@ -4,9 +4,9 @@ One coordinator leads. In each round it compares the ring with Ray's machines, s
 in a journal, and then acts on them. Each action is repeated until its result is observed, so a
 round can be interrupted anywhere.
 
-A new node owns no partitions, so a late start by Ray does no harm. Only a running node can replace
-a lost one. If no unused node is available, a temporary node starts on a machine already in use. It
-rebuilds the lost node's data, transfers that data to other nodes, and is then removed.
+A new node owns no partitions, so it is harmless if Ray starts it late. Only a running node can
+replace a lost one. If no unused node is available, a temporary node starts on a machine already in
+use. It rebuilds the lost node's data, transfers that data to other nodes, and is then removed.
 """
 
 from __future__ import annotations
@@ -61,14 +61,14 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return a membership update that removes `node` and bars automatic nodes on its machine."""
+    """Return a membership update that removes `node` and excludes its machine from autoscaling."""
     # A removal lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
 
 
 def is_left_empty(machine: str, view: View) -> bool:
-    """Return whether an operator removed a node from `machine`, so autoscaling must avoid it."""
+    """Return whether autoscaling must skip `machine`, because an operator removed a node there."""
     return _id_of(machine) in view.removals
 
 
@@ -116,7 +116,7 @@ class Follower:
         )
 
     def renewed(self) -> Journal:
-        """Return the journal's next version to save, with this coordinator as the leader."""
+        """Return the journal that this coordinator must save to become or remain the leader."""
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
@@ -162,7 +162,7 @@ def _temporary(seen: Observation) -> list[NodeId]:
 
 
 def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
-    """Yield advice for the operator about drained nodes and machines whose disk is missing."""
+    """Yield advice for the operator on each machine that lacks its disk and each drained node."""
     for machine in sorted(seen.without_disk):
         yield (
             f"a machine gets no node, because it has the address or host name of {machine} but not"
@@ -411,7 +411,7 @@ class _Round:
         return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
-        """Return a spare node to replace `lost`, or else try to start one and return None."""
+        """Return an unused node to replace `lost`, or None. May start a temporary node for this."""
         seen, ring = self._seen, self._seen.placement.ring
         temporary = [one for one in self._emptying() if seen.stays(one.machine)]
         spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))
@@ -454,8 +454,8 @@ class _Round:
         """Prepare the replacement of node `old`. Return the reason to wait, or "" if ready.
 
         If `old` has come back, its data is first moved to the new node, because `old` may have the
-        only copy of some writes. It is replaced even then, because the coordinator that made the
-        decision (`ending`) may still announce it after losing its leadership.
+        only copy of some writes. The replacement (`ending`) cannot be cancelled, because a former
+        leader among the coordinators may still announce it.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):

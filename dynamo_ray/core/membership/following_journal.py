@@ -1,7 +1,7 @@
 """The journal of the coordinator that adds and removes nodes as Ray's machines come and go.
 
-This leader records each decision before acting, so that a successor can finish it. The journal is
-kept in Ray, and each version can be written only once, so two leaders never act on rival decisions.
+This leader records each decision before acting, so that a successor can finish it. Each version
+of the journal can be saved in Ray only once, so two leaders never act on conflicting decisions.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Layout:
     def takers(self, partners: Row) -> int:
         """Return a bitmask of the nodes that may co-own a partition with the nodes `partners`.
 
-        These are the nodes in other zones; if none, those on other machines; if none, all others.
+        Use the first non-empty set of: nodes in other zones, on other machines, or any other nodes.
         """
         found = self._takers.get(partners, 0)
         if not found:

@@ -93,8 +93,8 @@ def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Mach
 def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
     """Return the Ray nodes whose disks must be given a machine name, so that they can hold data.
 
-    Ray's head node stores data only if the other machines are too few for `copies` replicas,
-    because no storage node or coordinator can be restarted while the head node is down.
+    Ray's head node is avoided, because no storage node or coordinator can be restarted while it is
+    down. It is included only if there are fewer than `copies` other usable machines.
     """
     usable = [one for one in ray_nodes if not one.disk.problem]
     workers = [one for one in usable if not one.is_head]
@@ -103,10 +103,10 @@ def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
 
 
 def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list[str]]:
-    """Return (a Machine for each data disk with a machine name, a warning per unusable disk).
+    """Return the machines whose names are stored on the Ray nodes' disks, and a list of warnings.
 
-    Ray nodes that share a directory on one host are one machine. A name that appears on several
-    hosts is not used, because it does not tell where the data is.
+    Ray nodes that share a directory on one host are one machine. A disk is skipped with a warning
+    if it is unusable, or if another disk has the same name.
     """
     named: dict[str, list[RayNode]] = {}
     found, problems = [], []

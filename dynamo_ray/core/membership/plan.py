@@ -49,7 +49,7 @@ class Plan:
         return {m.partition * self.before.copies + m.copy: m.target for m in self.moves}
 
     def copies(self) -> Mapping[NodeId, tuple[int, int]]:
-        """Map each node to the number of replicas that it owns (before, after) the change."""
+        """Map each node to a pair: how many replicas it owns before and after the change."""
         before, after = Counter(self.before.slots), Counter(self.after.slots)
         nodes = dict.fromkeys(m.node for ring in (self.before, self.after) for m in ring.members)
         return {node: (before[node], after[node]) for node in nodes}

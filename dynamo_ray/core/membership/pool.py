@@ -1,8 +1,8 @@
 """The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-On several machines, each node has a coordinator beside it by default. A pool of fixed size k uses
-the names c1 to ck. A coordinator leaves by publishing a membership record with an empty host, so
-that clients stop using it. A later coordinator with the same name publishes a newer record.
+In a multi-machine cluster, the default is one coordinator per node. A pool of fixed size k uses the
+names c1 to ck. A coordinator leaves by publishing a membership record with an empty host, so that
+clients stop using it. A later coordinator with the same name publishes a newer record.
 """
 
 # A command may also publish such a record for an unresponsive coordinator, which stops serving when
@@ -68,13 +68,13 @@ def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict
 
 
 def coordinator_of(node: str) -> str:
-    """Return the name of the coordinator beside a node: c7 for n7, and c-NAME for other names."""
+    """Return the name of the coordinator paired with `node`: c7 for n7, or c-foo for foo."""
     is_numbered = node[:1] == "n" and node[1:].isdecimal() and node != "n0"  # upgrades use c0
     return f"c{node[1:]}" if is_numbered else f"c-{node}"
 
 
 def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict[str, str]:
-    """Return {coordinator: intended machine} for the coordinators running on another machine."""
+    """Return {coordinator: intended machine} for each coordinator on the wrong machine."""
     return {
         one.name: home for one in records if (home := homes.get(one.name)) and home != one.machine
     }

@@ -8,9 +8,9 @@ the number of slots that it should own, given its weight. There are four steps:
     relieve   move slots from nodes above their share to nodes below it
     shift     if no single move helps, move slots along a chain (A gives to B, B gives to C)
 
-Usually many slots would do for a move. Requests are batched by owner list, so a node prefers slots
-whose other owners it already shares partitions with. It also takes equally many at each position of
-the list, because the first owner has more work. Neither preference ever causes a move.
+Two preferences decide which slot to move, but never cause a move. Nodes that already share
+partitions are kept together, because requests are batched by owner list. And a node's new slots are
+spread evenly over the positions in those lists, because the first owner has more work.
 
 With many nodes this takes tenths of a second, so do not call it while serving a request.
 """
@@ -35,7 +35,7 @@ Candidate = tuple[int, Row]  # a source, and its partners in some of its slots
 def rebalance_slots(
     rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
 ) -> list[Row]:
-    """Reassign few partition replicas so that each node's share is in proportion to its weight.
+    """Give each node partition replicas in proportion to its weight, avoiding needless moves.
 
     Each partition's copies are also spread over zones and machines. `rows` lists each partition's
     owners as node numbers, and the result has the same form. `paths[n]` is the (zone, machine,
@@ -164,7 +164,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield replicas to move to node `taker`, chosen to keep distinct preference lists few."""
+        """Yield candidate moves to node `taker`, from partitions held by its usual co-owners."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -231,7 +231,7 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Pick a replica (partition, position) to move, skipping partitions that `chain` moves."""
+    """Pick a replica to move, as (partition, position). Skip the partitions already in `chain`."""
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

@@ -153,7 +153,7 @@ class Ring:
         return *owners, *self.spares(owners)
 
     def spares(self, owners: Sequence[NodeId]) -> Spares:
-        """Return the nodes that follow `owners` in their preference list."""
+        """Return the fallback nodes for a partition with these `owners`, in order of preference."""
         return Spares(self._spare_order, owners)
 
     def route_key(self, partition: int) -> int:
@@ -179,7 +179,7 @@ class Ring:
 
     @cached_property
     def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The ring's distinct replica sets. A partition's is at index `route_key(partition)`."""
+        """The distinct lists of owners in the ring, indexed by `route_key(partition)`."""
         return tuple(dict.fromkeys(self._owners))
 
     def slots_of(self, node: NodeId) -> list[int]:

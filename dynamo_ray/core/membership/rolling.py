@@ -110,7 +110,7 @@ def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> 
 def sole_blocker(
     statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]
 ) -> str:
-    """Return the name of the member whose failure is all that blocks a rolling restart, or "".
+    """If one unhealthy member is the only obstacle to a rolling restart, return its name, else "".
 
     Only the members in `waiting`, which are still to be restarted, are considered. `statuses` maps
     names to status reports, and `moving` counts the transfers in progress.

@@ -55,7 +55,7 @@ class SpareOrder:
 
 @dataclass(slots=True, eq=False)
 class Spares:
-    """The fallback nodes that follow `owners` in their preference list, computed lazily."""
+    """The fallback nodes for a partition with these `owners`, lazily listed in preference order."""
 
     _order: SpareOrder
     _owners: Sequence[bytes]

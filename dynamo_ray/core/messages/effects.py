@@ -62,7 +62,7 @@ class Persist:
 
 @value
 class Renew:
-    """Effect: give this node a new id in vector clocks (incarnation), after a failed log append."""
+    """Effect: after a failed log append, change the id that this node uses in vector clocks."""
 
 
 @value

@@ -138,7 +138,7 @@ def to_fields(message: Any) -> tuple[Any, ...]:
 
 
 def too_old_for(kinds: Sequence[int]) -> Refused:
-    """Return the "please upgrade" error for operation `kinds` that an old member cannot run."""
+    """Return the error which says that a member is too old to run operations of these `kinds`."""
     return NEEDS_UPGRADE if level_of(kinds) else TOO_OLD
 
 

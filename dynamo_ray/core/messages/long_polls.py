@@ -77,7 +77,7 @@ class Subscription(Generic[P]):
         return self._poll(self._subscriber, self._number, is_first, *columns)
 
     def is_open(self, number: int) -> bool:
-        """Return whether long poll `number` still awaits its reply. `reset` voids all polls."""
+        """Return whether long poll `number` is unanswered and was not cancelled by `reset`."""
         return number in self._open
 
     def on_notices(self, number: int, notices: Notices) -> list[Watch]:
@@ -185,7 +185,7 @@ class Subscribers:
         return replies
 
     def _subscriber_of(self, poll: Poll) -> _Subscriber | None:
-        """Return the state of a long poll's sender, or None to reject the poll."""
+        """Find or register the subscriber that sent `poll`. Return None to reject the poll."""
         one = self._by_id.get(poll.subscriber)
         if not poll.is_first:
             return one if one is not None and poll.number == one.number + 1 else None

@@ -47,7 +47,7 @@ def most_common(
 
 
 def agreed_value(read_reply: bytes, age_ms: int) -> AgreedValue | None:
-    """Decode a majority's read reply. Return None for an expired value, which Paxos must handle."""
+    """Decode the reply of a majority. If its value expired, return None to fall back to Paxos."""
     is_present, version, ttl_ms, length = HEAD.unpack_from(read_reply)
     if 0 < ttl_ms <= age_ms:
         return None

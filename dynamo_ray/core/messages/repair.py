@@ -112,7 +112,7 @@ class CommitTransfer:
 class Offered:
     """The target's acceptance of a transfer, with a `token` that identifies this attempt.
 
-    The source must present the token to complete the transfer. A restart of the target voids it.
+    The source needs the token to complete the transfer. The token expires if the target restarts.
     """
 
     KIND: ClassVar[int] = 28
@@ -132,7 +132,7 @@ class Confirmed:
 
 @value
 class Copied:
-    """A page of a partition's sorted keys and their states. The last has fewer than `size` keys.
+    """A page of a partition's sorted keys and states. The final page has fewer than `size` keys.
 
     `complete` is False if the node may lack writes that it acknowledged.
     """

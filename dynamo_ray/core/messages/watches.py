@@ -1,7 +1,7 @@
 """Messages that tell waiting clients of changes to linearizable keys (see long_polls.py).
 
 A *watch* is a key and a version number, or 0 for an absent key. It ends with one *notification*,
-which says that the key may no longer have that version. It is only a reason to read the key.
+which says that the key may no longer have that version. The client must read the key to find out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MAX_WATCHES = 1000  # in each list of a message
 
 @value
 class Poll:
-    """A coordinator's long poll at a node: updates its watched keys, and waits for a change."""
+    """A long poll from a coordinator to a node. It adds or drops watches, and awaits a change."""
 
     KIND: ClassVar[int] = 80
     subscriber: bytes
@@ -32,7 +32,7 @@ class Poll:
 
 @value
 class ClientPoll(Poll):
-    """A client's long poll at a coordinator: updates its watched keys, and waits for a change."""
+    """A long poll from a client to a coordinator. It adds or drops watches, and awaits a change."""
 
     KIND: ClassVar[int] = 78
 

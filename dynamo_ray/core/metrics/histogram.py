@@ -1,7 +1,7 @@
 """Latency histograms with fixed buckets.
 
-All histograms use the same buckets, so they can be added across members. The difference of two
-samples is the histogram of the interval between them.
+All histograms use the same buckets, so they can be added across members. Subtracting an earlier
+copy of a histogram from a later one gives the latencies recorded in between.
 """
 
 from __future__ import annotations

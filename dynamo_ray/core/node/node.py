@@ -181,7 +181,7 @@ class Node:
 
     @property
     def to_rebuild(self) -> frozenset[int]:
-        """The partitions that may lack writes here and are ready to be rebuilt from peers."""
+        """The possibly incomplete partitions that this node can now rebuild from its peers."""
         # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.source.inheriting
 
@@ -331,7 +331,7 @@ class Node:
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
         """Return the encoded replies to a batch of requests, now that its writes are logged.
 
-        `done` is the batch, which C code applied. Its log record, `record`, is marked as appended.
+        `done` has the batch's results from C code, and `record` is what the caller has just logged.
         """
         assert not self._answers_after_fsync and record.position > self._appended
         self._is_quiet = False
@@ -357,8 +357,8 @@ class Node:
     def on_append_failed(self, cut_back: bool = True) -> list[NodeEffect]:
         """Handle a failed log append: roll back unlogged changes and request a new incarnation.
 
-        The requests that made those changes are refused. If `cut_back` is false, the failed append
-        could not be truncated from the log, so their outcome is reported as unknown instead.
+        `cut_back` says whether the failed append was truncated from the log. If so, the requests
+        that made the changes are refused. If not, they are answered with "outcome unknown".
         """
         self._unlogged.on_append_failed()
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
@@ -421,7 +421,7 @@ class Node:
         return bool(self._exact_out)
 
     def on_exact_effects(self, effects: Sequence[Effect]) -> list[NodeEffect]:
-        """Take over the Paxos work (messages, log writes) that the C fast path could not do."""
+        """Process the Paxos messages and log writes that the C fast path has left to Python."""
         assert self.exact is not None
         return self._perform(self.exact.route_local(effects))
 

@@ -46,7 +46,7 @@ class DiskSpace:
 
     @property
     def is_tight(self) -> bool:
-        """Whether this node's share of the free disk space is no larger than its log plus data."""
+        """Whether the free disk space per node is at most the size of this node's log and data."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property

@@ -23,7 +23,7 @@ class Trend:
     def time_left_s(self, now_s: float, used: int, limit: int) -> float | None:
         """Estimate the seconds until usage grows from `used` to `limit`, or None if not growing.
 
-        The growth is that of the last day or of the last few minutes, whichever is faster.
+        Assume the growth rate of the last day or of the last few minutes, whichever is higher.
         """
         if not self._seen:
             return None

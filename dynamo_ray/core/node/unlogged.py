@@ -1,4 +1,4 @@
-"""Retries failed log appends on every tick, at the durability level `memory`.
+"""Retries failed log appends on every tick, if the durability level is `memory`.
 
 At this level, writes are acknowledged before they are logged, so they cannot be rolled back.
 """
@@ -36,9 +36,9 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The log position to fsync before any write counts as durable, after a failed append.
+        """The position up to which the log must be fsynced before any write counts as durable.
 
-        This is the position at which the append was retried, or NEVER until it has been retried.
+        It is where the last failed append was retried: NEVER before the retry, 0 if none failed.
         """
         return NEVER if self._failed_keys else self._retry_position
 

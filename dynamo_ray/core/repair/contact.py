@@ -27,12 +27,12 @@ class Contact:
         self.interrupted.update(nodes)
 
     def on_exchanged(self, node: bytes) -> None:
-        """Resume hinted handoff to the peer `node` after gossip, if this node is still a member."""
+        """Record gossip with `node`. Hinted handoff to it resumes, unless this node was removed."""
         if self._is_member:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Request gossip with the `owners` that are reachable again, to resume hinted handoff."""
+        """Request gossip with reconnected `owners`. Hinted handoff to them is paused until then."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

@@ -20,10 +20,10 @@ def in_sending_order(slots: Iterable[int]) -> list[int]:
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Return among how many senders, at least 1, node `me` must split the transfer rate limit.
+    """Return how many senders share the transfer rate limit of node `me`, counting `me` itself.
 
-    The limit is per machine, so the busiest machine that `me` sends from or to decides. A sender
-    counts as 1 on its own machine, and elsewhere as the fraction of its transfers that go there.
+    Senders are counted on each machine that `me` sends from or to, and the highest count is used. A
+    sender counts as 1 on its own machine, and as 0.5 on another that gets half of its transfers.
     Transfers from or to unreachable nodes are ignored.
     """
     ring = placement.ring

@@ -4,8 +4,8 @@ Once all data has arrived, the receiver fsyncs it and durably records that it mu
 this record (a *grant*), the cleanup could delete the data before the receiver learns that it is the
 new owner. See the rule synced-transfer in docs/internals/invariants.md.
 
-The cleanup deletes a few keys per tick. Unless the new owner has confirmed a transfer (release.py),
-they may be the only copies, so they are first delivered to their owners by hinted handoff.
+The cleanup deletes a few keys per tick. This node may have their only copies, so it first sends
+them to their owners as hints, unless the new owner has confirmed a transfer (release.py).
 """
 
 # A grant holds, even across restarts, until the slot's generation changes. Until then the target
@@ -95,9 +95,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Identify the replica that an incoming transfer moves; return None for an unknown `token`.
+        """Return which replica of `partition` is being received, or None if `token` is invalid.
 
-        The result is (its index in the ring's table of replica owners, the version of that entry).
+        The result is (the replica's index in `Ring.slots`, the version of its ownership record).
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

@@ -36,7 +36,7 @@ class DotAllocator:
         self.ended.clear()
 
     def end(self) -> None:
-        """Stop assigning versions after a failed log append, until a new incarnation begins."""
+        """Stop allocating version ids until `begin` is called. Used after a failed log append."""
         self.prefix, self.begun = b"", False
 
     def next_dot(self, key: bytes, held: bytes | None) -> Dot:
@@ -51,9 +51,9 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Prevent reuse of version ids if a merge restores a key that this node wrote and dropped.
+        """Check whether a merge brought back a clock entry that this node had used and deleted.
 
-        The restored counter may be outdated, so the key's next write starts a new clock entry.
+        If so, the key's next write starts a new clock entry, to avoid reusing a version id.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

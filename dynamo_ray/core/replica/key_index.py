@@ -1,7 +1,7 @@
 """A sorted index of a node's keys, for range requests and partition scans.
 
-Each partition has a sorted list of keys; a range request merges them. They are built on first use,
-a few at a time so that the event loop is not blocked. Later writes keep them up to date.
+The index has one sorted list per partition, and a range request merges these lists. They are built
+on first use, a few at a time to avoid blocking the event loop. Later writes keep them up to date.
 """
 
 # Keys are inserted even while a query is being paged. Otherwise the query could miss a key that a

@@ -63,7 +63,7 @@ class MerkleTree:
 
 
 def bucket_of(key: bytes) -> int:
-    """Return the Merkle bucket of a key, using a hash that is independent of its partition."""
+    """Return the Merkle bucket of a key. The hash differs from the one that picks partitions."""
     return crc32(key) % BUCKETS
 
 

@@ -41,7 +41,7 @@ class RecentPuts:
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The (newer, older) halves of the cache for detecting retries: {put id: version id}.
+        """The remembered puts, as two dicts (newer, older) that map put ids to version ids.
 
         A caller that adds to the newer dict must then call `enforce_limit`.
         """

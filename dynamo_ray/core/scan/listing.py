@@ -25,7 +25,7 @@ class ExactRow(NamedTuple):
 
 @value
 class Unsupported:
-    """The result of asking for a list of keys from a node whose release is too old for that."""
+    """Indicates that a node runs a release that is too old to list its keys."""
 
 
 @value

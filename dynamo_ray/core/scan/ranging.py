@@ -99,7 +99,7 @@ class PrefixListing:
         return [self._end()]
 
     def without_expired(self, page: KeyPage, reply: ExactDone | Refused) -> KeyPage:
-        """Remove expired keys from a page of listed keys, after a read (`reply`) rechecked them."""
+        """Remove the keys that looked expired from `page`, unless a reread (`reply`) found them."""
         failed, absent = page.expired, set(page.expired)
         if isinstance(reply, ExactDone):
             failed = [page.expired[failure.index] for failure in reply.failures]

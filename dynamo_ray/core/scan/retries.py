@@ -1,7 +1,7 @@
 """Decides when a client retries a read after nodes refused its epoch (version of the ring).
 
-The client fetches those nodes' view and retries at once. If they refuse the same epoch again, their
-own view is outdated, so it keeps retrying for about five seconds while gossip updates them.
+The client fetches those nodes' view and retries at once. A second refusal of the same epoch means
+that the nodes are out of date. The client then retries for about 5 s, while gossip updates them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class StaleRingRetries:
         self._refused = 0
 
     def pause_s(self, epoch: bytes) -> float | None:
-        """Return the retry delay in seconds after nodes refused a ring version; None to give up."""
+        """Count a refusal of `epoch`. Return the seconds until the retry, or None to give up."""
         if epoch != self._epoch:
             self._epoch, self._refused = epoch, 0
         self._refused += 1

@@ -52,7 +52,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return a put's deduplication marker: a vector clock entry that flags it as retried.
+    """Return the vector clock entry that marks a put as retried, for deduplication.
 
     `put_id` is the id that the client sent, and `stored_id` is the hashed id in the put's versions.
     """
@@ -93,7 +93,7 @@ def shown_puts(clock: Clock) -> set[bytes]:
     """Return the ids of the puts that `clock` exempts from deduplication.
 
     A put that was applied twice has two versions. Once one is overwritten, reads normally hide the
-    other. A put is exempt if that would leave the key with no version.
+    other. A put is exempt if hiding its version would leave the key with no visible version.
     """
     return _puts_with(_SHOWN, clock)
 

@@ -72,7 +72,7 @@ def is_collectable(state: State, limit_ms: int) -> bool:
     """Return whether `state` has garbage that is old enough to collect.
 
     Garbage is a deleted or expired key, or a clock entry of a writer that has no version left. It
-    is old enough if the key was deleted, expired or last changed by the wall time `limit_ms`.
+    is old enough if the key was deleted, expired or last changed at or before wall time `limit_ms`.
     """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms

@@ -1,8 +1,8 @@
 """Builds the state that overwrites a key's current values with those from a backup.
 
-Merges would drop the backup's original versions, because later writes have replaced them. So the
-backup's values get new dots, under a clock that covers the key's current state as it was read. Any
-replica that merges the new state, by whatever route, drops its old versions as it would for a put.
+A merge would drop the backup's original versions, because later writes have replaced them. So a
+restore reads the key, and writes the backup's values as new versions whose clock covers the ones it
+read. Any replica that merges the new state drops those old versions, as it would for a put.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RESTORER = b"restored"  # in the place of a node's id
 
 
 def restorer_id(now_ms: int, random: bytes) -> bytes:
-    """Return the vector clock id under which one restore of a backup writes. `random`: 8 bytes."""
+    """Return a new vector clock id for restoring a backup, from the time and 8 `random` bytes."""
     return writer_id(RESTORER, now_ms.to_bytes(6, "big") + random, 0)
 
 
