@@ -14,7 +14,8 @@
 #include "frames.h"
 #include "functions.h"
 
-enum { BASIC_OPTIONS = 2 }; /* the fast path supports only the first two RequestOptions */
+enum { BASIC_OPTIONS = 2 };         /* the fast path supports only the first two RequestOptions */
+enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path's flow control */
 
 /* The row of an exact write: the fields of ExactWrite, its id, and ClientExact.settled_ms. */
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
@@ -129,7 +130,7 @@ static bool is_uint(PyObject *item) {
 }
 
 static bool is_short_bytes(PyObject *item) {
-    return PyBytes_CheckExact(item) && PyBytes_GET_SIZE(item) <= LONG_BYTES;
+    return PyBytes_CheckExact(item) && PyBytes_GET_SIZE(item) <= MAX_EXACT_BYTES;
 }
 
 /* Return whether `row` is an exact write that needs no flow control. */

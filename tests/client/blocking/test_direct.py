@@ -178,6 +178,13 @@ def test_refused_linearizable_get_is_still_linearizable_when_retried(setup):
 WRITTEN = ExactDone([0], [7], [b"12"], [0])
 
 
+def test_exact_put_of_64_kib_bypasses_the_event_loop(setup):
+    setup.coordinator.answer = lambda message: WRITTEN
+    with blocked_loop(setup):
+        assert setup.client.exact.put("key", bytes(1 << 16)).version == 7
+    assert setup.coordinator.asked[0].values == [bytes(1 << 16)]
+
+
 def time_of(message):
     return int.from_bytes(message.ids[0][:8], "big")
 
