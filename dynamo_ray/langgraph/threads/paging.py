@@ -66,13 +66,13 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
 
     size = 0
     for draft in drafts:
-        entry = with_bodies(draft, place)._replace(number=head.entry_count + len(entries) + 1)
-        entries.append(
-            entry._replace(epoch=head.epoch) if isinstance(entry, WritesEntry) else entry
-        )
-        size += size_of(entry)
-        if size >= COMMIT_BYTES:
+        if entries and (size := size + size_of(entries[-1])) >= COMMIT_BYTES:
             break
+        number = head.entry_count + len(entries) + 1
+        if isinstance(draft, WritesEntry):
+            entries.append(with_bodies(draft, place, number=number, epoch=head.epoch))
+        else:
+            entries.append(with_bodies(draft, place, number=number))
     grown = head._replace(
         entries=(*head.entries, *entries),
         entry_count=head.entry_count + len(entries),

@@ -145,18 +145,21 @@ def length_of(body: Body) -> int:
     return body.size if isinstance(body, BlobRef) else len(body)
 
 
-def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
-    """Copy a log entry, applying `change` to each serialized value or blob reference in it."""
+def with_bodies(entry: Entry, change: Callable[[Body], Body], **fields: Any) -> Entry:
+    """Copy a log entry with new `fields`, applying `change` to each value or blob reference."""
     if isinstance(entry, WritesEntry):
-        return entry._replace(body=change(entry.body))
+        return entry._replace(body=change(entry.body), **fields)
     channels = {name: change(body) for name, body in entry.channels.items()}
     return entry._replace(
-        metadata=change(entry.metadata), body=change(entry.body), channels=channels
+        metadata=change(entry.metadata), body=change(entry.body), channels=channels, **fields
     )
 
 
 def pack(fields: Any) -> bytes:
-    packed: bytes = msgpack.packb(fields, unicode_errors="surrogatepass")
+    try:  # an error handler would make msgpack copy every string
+        packed: bytes = msgpack.packb(fields)
+    except UnicodeEncodeError:
+        packed = msgpack.packb(fields, unicode_errors="surrogatepass")
     return packed
 
 
