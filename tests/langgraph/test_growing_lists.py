@@ -11,6 +11,7 @@ import pytest
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import MessagesState
 
+from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES
 from dynamo_ray.langgraph import ThreadMovedOnError
 from dynamo_ray.langgraph.threads import history, paging, records, splitting
 from tests.langgraph.harness import (
@@ -258,3 +259,13 @@ def test_list_that_grows_every_other_step_is_stored_in_few_chunks_with_little_du
         header, parts, _, tail = channels["log"]
         assert b"".join((header, *parts, tail)) == value
         assert len(parts) <= splitting.MAX_PARTS and len(tail) <= splitting.SMALLEST_PART_BYTES
+
+
+def test_each_chunk_of_a_list_of_100_kb_is_short_enough_to_read_in_one_round_trip():
+    channels = splitting.split_lists({"log": bytes(100_000)}, ["log"], {"log": b""}, False)
+    assert max(map(len, channels["log"].parts)) == MAX_VALUE_BYTES
+
+
+def test_list_of_megabytes_has_few_chunks():
+    channels = splitting.split_lists({"log": bytes(3_000_000)}, ["log"], {"log": b""}, False)
+    assert len(channels["log"].parts) < splitting.MAX_PARTS

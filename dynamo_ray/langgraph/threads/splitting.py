@@ -1,6 +1,6 @@
 """Splits a long serialized list into chunks, so that checkpoints can share the unchanged ones.
 
-Chunk sizes are decreasing powers of two. So a list of n bytes has O(log n) chunks, and as it grows,
+Chunk sizes are powers of two, longest first. A list of n bytes has O(log n) chunks. As it grows,
 each byte is stored O(log n) times. Chunks are compared as bytes, so no edit is missed. A checkpoint
 lists all its chunks and uses each in full, so it needs no ancestor and keeps no removed item.
 
@@ -12,11 +12,15 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 
+from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES
 from dynamo_ray.langgraph.threads.records import BlobRef, Body, SplitValue, length_of
 
 HEADER_BYTES = 32  # these hold the list's length, which changes with each new item
 SMALLEST_PART_BYTES = 1024
-MAX_PARTS = 12  # a list with so many is split anew at its next change
+# Reading a key above MAX_VALUE_BYTES takes an extra round trip, so a chunk exceeds that size only
+# if it replaces many shorter ones.
+LONG_PART_BYTES = 128 * 1024
+MAX_PARTS = 16  # a list with so many is split anew at its next change
 DIGEST_BYTES = 16
 # These two bound the size of a checkpoint's entry, which must fit in the thread's head.
 MAX_LISTS = 16
@@ -63,13 +67,19 @@ def _split(value: bytes, old: Body, room: int) -> Body:
     if len(rest) - end > room or len(parts) >= MAX_PARTS:
         end = count = 0
         while (left := len(rest) - end) >= SMALLEST_PART_BYTES:
-            size = 1 << (left.bit_length() - 1)
+            size = _part_size(left)
             if count == len(parts) or length_of(parts[count]) != size:
                 part = bytes(rest[end : end + size])
                 parts[count:], digests[count:] = [part], [_digest(part)]
             end, count = end + size, count + 1
         del parts[count:], digests[count:]
     return SplitValue(header, tuple(parts), tuple(digests), bytes(rest[end:]))
+
+
+def _part_size(left: int) -> int:
+    """Return the size of the next chunk of a list that has `left` more bytes."""
+    size = 1 << (left.bit_length() - 1)
+    return size if size >= LONG_PART_BYTES else min(size, MAX_VALUE_BYTES)
 
 
 def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
