@@ -21,7 +21,7 @@ from dynamo_ray.sim.checkers.witness import DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
-from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame, mints_in
+from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS
 from dynamo_ray.sim.virtual.patching import Patches, simulated
@@ -199,7 +199,7 @@ class SimCluster(Hosts):
     def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
         host = self.members.get(stream.host)
         if isinstance(host, NodeHost):
-            witness_of(host).mints_in_chunk = mints_in(chunk)
+            witness_of(host).inline_input = chunk
 
 
 class _ErrorHandler(logging.Handler):

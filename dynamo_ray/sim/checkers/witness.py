@@ -23,6 +23,7 @@ from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import ReapEvent, decode
 from dynamo_ray.sim.faults.releases import is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
+from dynamo_ray.sim.network import mints_in
 
 DURABLE_KINDS = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
 """The kinds of requests that a node may answer only after it has persisted the data involved."""
@@ -45,8 +46,8 @@ class Witness:
         self.ever_owned: frozenset[int] = frozenset()
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
-        self.mints_in_chunk: list[Mint] = []
-        """The put requests in the network input that the C fast path is handling now."""
+        self.inline_input = b""
+        """The network input that the C fast path is handling now."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -200,7 +201,7 @@ class Witness:
     def record_inline_mints(self, changes: FastChanges) -> None:
         """Record the versions that the C fast path created for the puts in the last socket read."""
         host, prefix = self._host, self._host.replica.dots.prefix
-        mints, self.mints_in_chunk = self.mints_in_chunk, []
+        mints, self.inline_input = mints_in(self.inline_input), b""
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
         minted = [row for row in rows if _has_minted(prefix, *row[1:])]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.sim.virtual.times import SECOND
-from dynamo_ray.sim.virtual.world import Process, World
+from dynamo_ray.sim.virtual.world import Process, ScheduledCall, World
 
 BYTES_PER_S = 1e9
 KERNEL_BYTES = 256 * 1024  # total size of the socket buffers; a writer waits once they are full
@@ -286,7 +286,8 @@ class Stream(asyncio.Transport):
             return
         size = len(what) if isinstance(what, bytes) else 0
         self._arrives_at = max(self._arrives_at, self._world.now + self._network.delay_s(size))
-        self._world.at(self._arrives_at, self.other.process, self.other._arrive, what)
+        arrival = ScheduledCall(self.other.process, self.other._arrive, (what,))
+        self._world.schedule(self._arrives_at, arrival)
 
     def _send_held(self) -> None:
         held, self._held = self._held, []

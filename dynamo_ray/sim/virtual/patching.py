@@ -8,6 +8,7 @@ from functools import partial
 from random import Random
 from typing import Any, NoReturn
 from unittest.mock import patch
+from weakref import WeakKeyDictionary
 
 from dynamo_ray.client import arguments
 from dynamo_ray.process import runtime
@@ -18,6 +19,7 @@ from dynamo_ray.sim.virtual.sync_thread import SimulatedSyncThread
 from dynamo_ray.sim.virtual.threads import Answer, Event, Lock, call_in_loop
 from dynamo_ray.sim.virtual.world import EPOCH_S, Executor, KilledError, Process, World
 from dynamo_ray.storage import disk as disks
+from dynamo_ray.wire import flush_scheduler
 from dynamo_ray.wire.tls import encryption
 
 MEMORY_BYTES = 4 << 30
@@ -54,6 +56,9 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
         patches.set(housekeeping, resident=lambda: RESIDENT_BYTES)
         # The resource usage of the real process would make runs non-deterministic.
         patches.set(process_metrics.ProcessMetrics, metrics=lambda self: {})
+        patches.set(process_metrics, _started_at=lambda: EPOCH_S)
+        # The unsent output of a killed process would keep its event loop in this table for ever.
+        patches.set(flush_scheduler, _schedulers=WeakKeyDictionary())
         patches.set(encryption, _known={})
         patches.set(
             synced_appends, new_thread=lambda _, log: SimulatedSyncThread(_running(world), log)

@@ -95,7 +95,9 @@ class World:
     def at(
         self, when: float, process: Process | None, callback: Any, *args: Any, context: Any = None
     ) -> ScheduledCall:
-        entry = ScheduledCall(process, callback, args, context)
+        return self.schedule(when, ScheduledCall(process, callback, args, context))
+
+    def schedule(self, when: float, entry: ScheduledCall) -> ScheduledCall:
         self._count += 1
         heapq.heappush(self._timers, (when, self._count, entry))
         return entry
@@ -103,7 +105,7 @@ class World:
     def after(
         self, delay_s: float, process: Process | None, callback: Any, *args: Any
     ) -> ScheduledCall:
-        return self.at(self.now + delay_s, process, callback, *args)
+        return self.schedule(self.now + delay_s, ScheduledCall(process, callback, args))
 
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
         """Run the simulation for `for_s` virtual seconds, or until `until()` returns True."""
@@ -118,8 +120,9 @@ class World:
                     self.now = end
                     return until is None
                 when, _, entry = heapq.heappop(self._timers)
-                if not entry.cancelled():
-                    self.now = max(self.now, when)
+                if entry.callback is not None:
+                    if when > self.now:
+                        self.now = when
                     self._run(entry)
         finally:
             self.enter(before)  # do not leave a simulated event loop set as the running loop
@@ -135,7 +138,8 @@ class World:
         callback, process = entry.callback, entry.process
         if callback is None:
             return
-        self.enter(process)
+        if process is not self.current:
+            self.enter(process)
         self.events += 1
         try:
             if (
@@ -221,6 +225,14 @@ class World:
     def close(self) -> None:
         for process in self.processes:
             process.kill()
+        # Python's collector cannot see what the C code has borrowed, so a process that was killed
+        # while it served inline would keep the whole run in memory.
+        for process in self.processes:
+            if process.inline_server is not None:
+                self.enter(process)
+                with suppress(KilledError):
+                    process.inline_server.end()
+                self.keep_tasks(process)
         for process, task in self._tasks:
             self.enter(process)
             with suppress(RuntimeError, OSError, KilledError):
@@ -346,16 +358,18 @@ class Process(asyncio.AbstractEventLoop):
         return self.world.now + self.monotonic_offset_s
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
-        return self.world.soon(self, callback, *args, context=context)
+        entry = ScheduledCall(self, callback, args, context)
+        self.world._ready.append(entry)
+        return entry
 
-    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
-        return self.world.soon(self, callback, *args, context=context)
+    call_soon_threadsafe = call_soon
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        return self.world.at(when - self.monotonic_offset_s, self, callback, *args, context=context)
+        entry = ScheduledCall(self, callback, args, context)
+        return self.world.schedule(when - self.monotonic_offset_s, entry)
 
     def add_reader(self, fd: int, callback: Callable[[], None]) -> None:
         self._readers[fd] = callback
