@@ -12,6 +12,7 @@ from random import Random
 
 from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
+from dynamo_ray.core.exact.gc import BUSY_OPERATIONS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
@@ -113,6 +114,8 @@ class Plan:
     """The request rate above which a client picks a coordinator near the key's replicas."""
     follows: bool = False
     """If True, nodes are added and removed as simulated Ray machines come and go (sim/ray.py)."""
+    busy_operations: int = BUSY_OPERATIONS
+    """The rate of exact operations from which a node collects garbage as a busy node does."""
 
     @property
     def changes(self) -> bool:

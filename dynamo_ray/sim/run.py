@@ -124,6 +124,21 @@ class Run(ExitStack):
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
 
+    @classmethod
+    def simulate(
+        cls, seed: int, plan: Plan | None, schedule: Sequence[Fault] | None, ladder: bool
+    ) -> Result:
+        """Run all phases. With `ladder`, repeat a failed run to draw a sequence diagram."""
+        for trace in (False, True):
+            with cls(seed, plan, schedule, trace) as run:
+                run.begin()
+                run.work()
+                run.heal()
+                result = run.result(ladder=trace)
+            if result.ok or not ladder:
+                break
+        return result
+
     def __enter__(self) -> Self:
         self.enter_context(self.cluster.running())
         self.enter_context(self.add_ons.configured())
@@ -156,13 +171,7 @@ class Run(ExitStack):
     def heal(self) -> None:
         """Run the recovery phase: undo all faults, let the cluster settle, and read every key."""
         run, cluster, plan = self.world.run, self.cluster, self.plan
-        self.nemesis.end()
-        delayed_until = cluster.network.last_arrival
-        quiet = self._until_quiet()
-        run(max(0.0, delayed_until - self.world.now))  # a delayed packet blocks its connection
-        run(plan.suspect_s + 4 * plan.tick_s)
-        cluster.run(SETTLE_S_MAX, cluster.is_connected)
-        quiet = self._until_quiet() and quiet
+        quiet = self._end_faults(plan.suspect_s + 4 * plan.tick_s)
         for add_on in self.add_ons.on_ordinary_keys:
             if add_on.clients:
                 add_on.final_check()
@@ -190,6 +199,17 @@ class Run(ExitStack):
     def calm(self) -> None:
         """Run the recovery phase. An alias of `heal`, kept for compatibility."""
         self.heal()
+
+    def _end_faults(self, pause_s: float) -> bool:
+        """Undo all faults, wait at least `pause_s`, and return whether the cluster became idle."""
+        run, cluster = self.world.run, self.cluster
+        self.nemesis.end()
+        delayed_until = cluster.network.last_arrival
+        quiet = self._until_quiet()
+        run(max(0.0, delayed_until - self.world.now))  # a delayed packet blocks its connection
+        run(pause_s)
+        cluster.run(SETTLE_S_MAX, cluster.is_connected)
+        return self._until_quiet() and quiet
 
     def _read_all(self, name: str) -> bool:
         """Read all keys with R = N. Return whether that succeeded and the cluster became idle."""
@@ -228,11 +248,13 @@ class Run(ExitStack):
     def _diagram(self) -> str:
         wrong, cluster = self.exact.history.wrong, self.cluster
         others = [one for add_on in self.add_ons.on_ordinary_keys for one in add_on.clients]
-        clients = self.exact.clients if wrong else [*self.clients, *others]
+        clients = self.exact.clients if wrong or not self.keys else [*self.clients, *others]
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
         notes = [(at, f"{fault.kind} {fault.host}") for at, fault in self.nemesis.injected]
         names = [host.name for host in hosts]
-        return draw_ladder(cluster.trace or (), names, (wrong or self.keys)[0], notes)
+        return draw_ladder(
+            cluster.trace or (), names, (wrong or self.keys or self.exact.keys)[0], notes
+        )
 
     def _check_prefixes(self) -> tuple[Verdict, ...]:
         work = self.prefixes
@@ -294,10 +316,7 @@ def run_seed(
         changes["faults"] = frozenset(changes["faults"])
     if changes:
         plan = replace(plan or draw_plan(World(seed)), **changes)
-    result = _run(seed, plan, schedule, False)
-    if result.ok or not ladder:
-        return result
-    return _run(seed, plan, schedule, True)
+    return Run.simulate(seed, plan, schedule, ladder)
 
 
 def run_shared_seed(seed: int, **changes: Any) -> Result:
@@ -308,11 +327,3 @@ def run_shared_seed(seed: int, **changes: Any) -> Result:
 def run_first_seen_seed(seed: int, **changes: Any) -> Result:
     """Simulate one seed with clients that deduplicate keys. `changes` overrides run parameters."""
     return run_seed(seed, PLANS["first_seen"](World(seed)), **changes)
-
-
-def _run(seed: int, plan: Plan | None, schedule: Sequence[Fault] | None, trace: bool) -> Result:
-    with Run(seed, plan, schedule, trace) as run:
-        run.begin()
-        run.work()
-        run.heal()
-        return run.result(ladder=trace)

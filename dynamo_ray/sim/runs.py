@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
+from dynamo_ray.sim.workloads.exact_only import run_exact
 from dynamo_ray.sim.workloads.following import run_following
 from dynamo_ray.sim.workloads.waits import run_waiting
 
@@ -15,6 +16,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     "waits": run_waiting,
     "first_seen": run_first_seen_seed,
     "following": run_following,
+    "exact": run_exact,
 }
 
 

@@ -62,7 +62,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
     patches.set(feature_gate, DELTA_THRESHOLD=0)
-    patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms)
+    patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
     patches.set(locality, BUSY_RATE=plan.busy_rate)
     if plan.append_us > SLOW_US:
         patches.set(log_driver, INLINE_BYTES=0)

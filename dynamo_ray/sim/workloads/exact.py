@@ -77,6 +77,13 @@ class ExactCounts(NamedTuple):
     """The number of partitions in which a majority of owners lost their Paxos votes."""
     by_redis: int = 0
     """The number of completed operations that were Redis commands."""
+    # Only the workload `exact` counts the following.
+    compiled_rounds: int = 0
+    """The number of bulk rounds that the C code proposed."""
+    expired: int = 0
+    """The number of times that an owner replaced an expired value with a tombstone."""
+    removed: int = 0
+    """The number of times that an owner removed a tombstone."""
 
     def plus(self, other: Iterable[int]) -> ExactCounts:
         return ExactCounts(*map(add, self, other))
@@ -86,6 +93,9 @@ class ExactCounts(NamedTuple):
             return ""
         text = f", {self.done} of {self.operations} operations on exact keys done"
         text += f" ({self.by_redis} by Redis clients)" if self.by_redis else ""
+        text += f", {self.compiled_rounds} bulk rounds in C" if self.compiled_rounds else ""
+        text += f", {self.expired} copies expired" if self.expired else ""
+        text += f", {self.removed} tombstones removed" if self.removed else ""
         text += f", {self.undecided} exact keys too complex to check" if self.undecided else ""
         return text + (f", votes of {self.lost} partitions lost" if self.lost else "")
 
@@ -131,10 +141,12 @@ class ExactWorker(Worker):
         super().__init__(cluster, name)
         self.exact = exact
 
-    async def operate(self, operations: Sequence[ExactCall]) -> None:
+    async def operate(
+        self, operations: Sequence[ExactCall], history: ExactHistory | None = None
+    ) -> None:
         for one in operations:
             one.called = self.now_us
-            self.exact.of.setdefault(one.key, []).append(one)
+            (history or self.exact).of.setdefault(one.key, []).append(one)
         results = await self._results(operations)
         for one, result in zip(operations, results, strict=True):
             self._end(one, result)
@@ -175,6 +187,8 @@ class ExactWorker(Worker):
 
 
 class ExactWorkload:
+    max_ttl_ms = 2000
+
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster, self.plan = cluster, cluster.plan
         self.history = ExactHistory()
@@ -201,13 +215,16 @@ class ExactWorkload:
             kind = Kind.GET
             if rng.random() >= 0.3:
                 kind = rng.choice(self._write_kinds())
-            operations = [self._operation(worker, key, kind) for key in keys]
-            for one in operations:
-                one.ttl_ms = operations[0].ttl_ms
-            await worker.operate(operations)
-            for one in operations:
-                if one.version is not None:
-                    self._known[worker.name, one.key] = one.version
+            await self._call(worker, keys, kind)
+
+    async def _call(self, worker: ExactWorker, keys: Sequence[bytes], kind: Kind) -> None:
+        operations = [self._operation(worker, key, kind) for key in keys]
+        for one in operations:
+            one.ttl_ms = operations[0].ttl_ms
+        await worker.operate(operations)
+        for one in operations:
+            if one.version is not None:
+                self._known[worker.name, one.key] = one.version
 
     def _write_kinds(self) -> tuple[Kind, ...]:
         return Kind.PUT, Kind.PUT, Kind.PUT, Kind.ADD, Kind.DELETE
@@ -222,7 +239,7 @@ class ExactWorkload:
         elif kind is Kind.PUT:
             one.value = b"%d" % (self._last * 1000)
             if rng.random() < self.plan.exact_ttl_share:
-                one.ttl_ms = rng.randint(1, 2000)
+                one.ttl_ms = rng.randint(1, self.max_ttl_ms)
         if kind is not Kind.ADD and rng.random() < 0.5:
             one.condition = self._known.get((worker.name, key), 0)
             if kind is Kind.PUT and rng.random() < 0.3:
@@ -269,20 +286,23 @@ class ExactWorkload:
 
     async def _probe_keys(self, reader: ExactWorker) -> None:
         for key in self.keys:
-            reader.exact = self.history_of(key)
-            for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
+            await self._probe(reader, key)
+
+    async def _probe(self, reader: ExactWorker, key: bytes) -> None:
+        history = self.history_of(key)
+        for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
+            one = ExactCall(reader.name, key, kind, value)
+            await reader.operate([one], history)
+            if one.end is NoResult.UNKNOWN and self.plan.skew_ms > ID_RETENTION_MS:
+                # A new client's first id may be too old to remember, so contention leaves the
+                # outcome unknown. The reply has corrected the client's clock.
                 one = ExactCall(reader.name, key, kind, value)
-                await reader.operate([one])
-                if one.end is NoResult.UNKNOWN and self.plan.skew_ms > ID_RETENTION_MS:
-                    # A new client's first id may be too old to remember, so contention leaves the
-                    # outcome unknown. The reply has corrected the client's clock.
-                    one = ExactCall(reader.name, key, kind, value)
-                    await reader.operate([one])
-                if not one.is_done:
-                    text = f"{kind.name} of {key!r} failed with {one.end} after all faults ended"
-                    self.history.failures.append(text)
-                    self.history.wrong.append(key)
-                    break
+                await reader.operate([one], history)
+            if not one.is_done:
+                text = f"{kind.name} of {key!r} failed with {one.end} after all faults ended"
+                self.history.failures.append(text)
+                self.history.wrong.append(key)
+                break
 
     def _wait_for(self, is_done: Callable[[], bool]) -> bool:
         return self._cluster.run(SETTLE_S, is_done)

@@ -1,0 +1,92 @@
+"""Short simulated runs of exact keys on the C path, and tests that they expose broken rules."""
+
+from __future__ import annotations
+
+import gc
+from random import Random
+
+import pytest
+
+from dynamo_ray import native
+from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.native.bulk_rules import CompiledBulkRules
+from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
+from dynamo_ray.sim.soak import soak
+from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.sim.workloads.exact_only import run_exact
+from dynamo_ray.sim.workloads.exact_plan import draw_exact_faults, draw_exact_plan
+from tests.core.exact.breaks import BREAKS, BULK_BREAKS
+from tests.native.bulk_mutants import build_rules
+from tests.support.assertions import disable_core_assertions
+
+pytestmark = pytest.mark.extended
+needs_c = pytest.mark.skipif(native.module() is None, reason="the fast path is not built")
+
+
+@needs_c
+@pytest.mark.timeout(0)
+def test_exact_keys_stay_linearizable_on_the_c_path_under_random_faults(seeds: range) -> None:
+    soaked = soak(seeds, workloads=["exact"])
+    counts = soaked.exact
+    assert soaked.ok, soaked.report()
+    assert counts.operations / 2 < counts.done < counts.operations
+    assert counts.compiled_rounds > 5 * len(seeds)
+    assert counts.undecided <= len(seeds) // 1000
+
+
+def test_seeds_draw_every_kind_of_fault_and_the_previous_feature_level() -> None:
+    rng = Random(0)
+    plans = [draw_exact_plan(rng) for _ in range(1000)]
+    kinds = {fault.kind for plan in plans for fault in draw_exact_faults(plan, rng)}
+    others = "power", "crowded", "upgrade", "take back"
+    assert kinds == {*FAULTS, *DISK_FAULTS, *CHANGES, *others} - {"point"}
+    assert LATEST - 1 in {plan.release for plan in plans}
+
+
+@pytest.mark.parametrize("threshold", [0, Plan().busy_operations], ids=["busy", "idle"])
+def test_nodes_expire_values_and_remove_tombstones_during_a_run(threshold: int) -> None:
+    runs = [run_exact(seed, busy_operations=threshold, exact_ttl_share=0.7) for seed in range(5)]
+    assert any(run.exact.expired and run.exact.removed for run in runs)
+
+
+def test_no_garbage_is_counted_without_ttls_and_with_the_full_retention() -> None:
+    counts = run_exact(1, exact_ttl_share=0, tombstone_ms=Plan().tombstone_ms, skew_ms=0).exact
+    assert counts.done and not counts.expired and not counts.removed
+
+
+def test_finished_runs_are_freed() -> None:
+    seeds = range(7_000_000, 7_000_005)  # no other test uses these
+    for seed in seeds:
+        run_exact(seed)
+    while gc.collect():
+        pass
+    assert not [one for one in gc.get_objects() if type(one) is World and one.seed in seeds]
+
+
+def is_not_linearizable(seed: int) -> bool:
+    return any(text.startswith("linearizable") for text in run_exact(seed, ladder=False).wrong)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "a round needs a majority",
+        "a key stores the ids of its recent writes",
+        "the GC watermark keeps the version of a removed key",
+    ],
+)
+def test_random_seeds_expose_a_broken_rule(rule: str, monkeypatch) -> None:
+    (BREAKS | BULK_BREAKS)[rule](monkeypatch)
+    seed = next(filter(is_not_linearizable, range(300)))
+    assert "t (ms)" in run_exact(seed).report()
+
+
+@needs_c
+def test_random_seeds_expose_c_code_that_accepts_an_outdated_base(tmp_path, monkeypatch) -> None:
+    rules = build_rules(
+        tmp_path, [("vote.c", "compare_ballots(latest_ballot(own), base) > 0", "0")]
+    )
+    rules.switch_to(0)
+    disable_core_assertions(monkeypatch)
+    monkeypatch.setattr(native, "CompiledBulkRules", lambda _: CompiledBulkRules(rules))
+    assert any(map(is_not_linearizable, range(300)))
