@@ -129,15 +129,16 @@ class Run(ExitStack):
         cls, seed: int, plan: Plan | None, schedule: Sequence[Fault] | None, ladder: bool
     ) -> Result:
         """Run all phases. With `ladder`, repeat a failed run to draw a sequence diagram."""
-        for trace in (False, True):
+
+        def once(trace: bool) -> Result:
             with cls(seed, plan, schedule, trace) as run:
                 run.begin()
                 run.work()
                 run.heal()
-                result = run.result(ladder=trace)
-            if result.ok or not ladder:
-                break
-        return result
+                return run.result(ladder=trace)
+
+        result = once(False)
+        return result if result.ok or not ladder else once(True)
 
     def __enter__(self) -> Self:
         self.enter_context(self.cluster.running())

@@ -16,7 +16,7 @@ from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.exact_only import run_exact
 from dynamo_ray.sim.workloads.exact_plan import draw_exact_faults, draw_exact_plan
 from tests.core.exact.breaks import BREAKS, BULK_BREAKS
-from tests.native.bulk_mutants import build_rules
+from tests.native.bulk_mutants import Mutant, build_rules, mutated
 from tests.support.assertions import disable_core_assertions
 
 pytestmark = pytest.mark.extended
@@ -83,10 +83,17 @@ def test_random_seeds_expose_a_broken_rule(rule: str, monkeypatch) -> None:
 
 @needs_c
 def test_random_seeds_expose_c_code_that_accepts_an_outdated_base(tmp_path, monkeypatch) -> None:
+    def with_any_timers(file: str, mutants: list[Mutant]) -> str:
+        # Nodes keep the real library's timers, which have the same layout but another type.
+        text = mutated(file, mutants)
+        return text.replace("&TimersType", "&PyBaseObject_Type") if file == "acceptor.c" else text
+
+    monkeypatch.setattr("tests.native.bulk_mutants.mutated", with_any_timers)
     rules = build_rules(
         tmp_path, [("vote.c", "compare_ballots(latest_ballot(own), base) > 0", "0")]
     )
-    rules.switch_to(0)
     disable_core_assertions(monkeypatch)
     monkeypatch.setattr(native, "CompiledBulkRules", lambda _: CompiledBulkRules(rules))
+    assert run_exact(0).ok
+    rules.switch_to(0)
     assert any(map(is_not_linearizable, range(300)))
