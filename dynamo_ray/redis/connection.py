@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import cast
 
 from dynamo_ray.process import runtime
+from dynamo_ray.redis.direct_input import read_directly
 from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.pipeline import Pipeline
@@ -54,6 +56,8 @@ class RedisConnection(asyncio.Protocol):
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
         self.session = Dispatcher(self._server, self._server.accepted + 1, f"{host}:{port}")
         self._pipeline = Pipeline(self.session, self)
+        on_bug = partial(self.abort, "internal_error")
+        self._end_reading = read_directly(self._transport, self.data_received, on_bug)
         self._server.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
@@ -63,7 +67,7 @@ class RedisConnection(asyncio.Protocol):
                 self._pipeline.is_busy, self._gets = True, data
                 self._server.plain_gets.read(keys, self._on_values)
                 return
-            if self._pipeline.begin_quick_write(data, self._on_written):
+            if self._pipeline.begin_quick_write(data):
                 return
         if self._has_discarded is None:
             self._pipeline.parser.feed(data)
@@ -178,7 +182,7 @@ class RedisConnection(asyncio.Protocol):
                     self.send(value)
         self.advance()
 
-    def _on_written(self, replies: list[Reply]) -> None:
+    def on_written(self, replies: list[Reply]) -> None:
         if not self._is_plain or isinstance(replies[0], CommandError):
             self._pipeline.end_quick_write(replies)
             return
@@ -280,5 +284,7 @@ class RedisConnection(asyncio.Protocol):
         if self._is_closed:
             return
         self._is_closed, self._is_plain = True, False
+        if self._end_reading is not None:
+            self._end_reading()  # before another socket can get the same file descriptor
         self._pipeline.close()
         self._server.on_disconnected(self)

@@ -19,7 +19,7 @@ ARRAY, BULK = b"*$"
 TOO_LARGE: list[bytes] = [b""]
 """Returned in place of a command that exceeded the limit, and was skipped."""
 
-_BULK_HEADERS = [b"$%d" % length for length in range(SHORT_BYTES)]
+BULK_HEADERS = [b"$%d" % length for length in range(SHORT_BYTES)]
 _WORD = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.S)
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.S)
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
@@ -163,7 +163,7 @@ def only_command(data: bytes) -> list[bytes] | None:
         return None
     lines = data.split(b"\r\n")
     words = lines[2::2]
-    headers = [_BULK_HEADERS[len(word)] for word in words]
+    headers = [BULK_HEADERS[len(word)] for word in words]
     headers.append(b"")  # what follows the last line break
     return words if lines[1::2] == headers and lines[0] == b"*%d" % len(words) else None
 

@@ -15,13 +15,15 @@ from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.plans import Plan, constant, join_all
 from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.dispatch import Dispatcher
+from dynamo_ray.redis.logic.batch_queues import PlainWrite
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import QuickJob, Step, Words
 from dynamo_ray.redis.parser import Parser, ProtocolError, only_command
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
-from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.store import NO_TIME, OnReplies, report_bug
+from dynamo_ray.redis.plain_writes import plain_write
+from dynamo_ray.redis.replies import OK, Reply
+from dynamo_ray.redis.store import NO_TIME, report_bug
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
 # Its commands share a budget, so one with more words than that begins a window of its own.
@@ -44,6 +46,9 @@ class Output(Protocol):
     def advance(self) -> None:
         """Send the queued replies to the Redis client, and start the client's next commands."""
 
+    def on_written(self, replies: list[Reply]) -> None:
+        """Handle the reply to a write that `begin_quick_write` has started."""
+
     def on_bug(self, error: Exception) -> None:
         """Handle an unexpected exception that has left a command without a reply."""
 
@@ -63,6 +68,7 @@ class Pipeline:
         self._task_writes = False
         self._began = self._fails_until = 0.0
         self._spent_s = 0.0  # by the next window, on the fast path
+        self._plain_input = b""  # the last plain write, as it arrived
 
     @property
     def has_input(self) -> bool:
@@ -98,26 +104,40 @@ class Pipeline:
         else:
             self._output.send(self._affordable(outcome) if type(outcome) is list else outcome)
 
-    def begin_quick_write(self, data: bytes, on_replies: OnReplies) -> bool:
+    def begin_quick_write(self, data: bytes) -> bool:
         """Start `data` on a fast path and return True if it is one simple write, like SET or INCR.
 
         This skips the parser, the session's checks and the window. So the connection must be idle,
         logged in and outside a transaction.
         """
-        words = only_command(data)
-        if not words or len(words) > MAX_QUICK_WORDS or self._fails_until:
+        if self._fails_until:
             return False
-        command = QUICK_WRITES.get(words[0].upper())
-        if command is None or not command.accepts(words):
+        session, server = self._session, self._session.server
+        store, self._began = server.store, runtime.monotonic()
+        if plain := plain_write(data, session.limits):
+            name, key, write = plain
+            self._plain_input = data
+            store.add_plain(PlainWrite(key, write, self._began + store.timeout_s, self))
+        elif (words := only_command(data)) and _is_quick_write(words):
+            name = QUICK_WRITES[words[0].upper()].name
+            store.add_job(self._quick_job(words))
+        else:
             return False
-        if len(words) > 3 and b"GET" in map(bytes.upper, words[3:]):  # the reply may be long
-            return False
-        session, server, self._began = self._session, self._session.server, runtime.monotonic()
         self.is_busy = session.is_past_handshake = True
-        server.commands[command.name] += 1
-        steps, store = (Step(words[1], command.function, words, True),), server.store
-        store.add_job(QuickJob(steps, session.budget, on_replies, self._began + store.timeout_s))
+        server.commands[name] += 1
         return True
+
+    def as_job(self) -> QuickJob:
+        """Return the running plain write as a job."""
+        return self._quick_job(self._plain_input.split(b"\r\n")[2::2])
+
+    def on_applied(self, total: bytes | None) -> None:
+        self._output.on_written([OK if total is None else int(total)])
+
+    def _quick_job(self, words: Words) -> QuickJob:
+        step = Step(words[1], QUICK_WRITES[words[0].upper()].function, words, True)
+        deadline = self._began + self._session.server.store.timeout_s
+        return QuickJob((step,), self._session.budget, self._output.on_written, deadline)
 
     def end_quick_write(self, replies: list[Reply]) -> None:
         """Send the reply to a fast-path write, and continue with the client's next commands."""
@@ -201,3 +221,10 @@ class Pipeline:
             fitting = len(replies) * WINDOW_BYTES // (size + 1)
             self._window = max(1, min(max(self._window, 4 * len(replies)), fitting, MAX_WINDOW))
         self._output.advance()
+
+
+def _is_quick_write(words: Words) -> bool:
+    command = QUICK_WRITES.get(words[0].upper())
+    if command is None or len(words) > MAX_QUICK_WORDS or not command.accepts(words):
+        return False
+    return b"GET" not in map(bytes.upper, words[3:])  # its reply may be long

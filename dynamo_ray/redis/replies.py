@@ -48,6 +48,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
     kind = type(reply)
     if kind is bytes:
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if reply is OK:
+        return b"+OK\r\n"
     if kind is Status:
         return b"+%b\r\n" % _one_line(reply)
     if kind is int:
@@ -80,4 +82,4 @@ def encode_pieces(reply: list[Reply] | dict[Any, Reply], protocol: int) -> Itera
 
 
 def _one_line(text: bytes) -> bytes:
-    return text if text is OK else text.replace(b"\r", b" ").replace(b"\n", b" ")
+    return text.replace(b"\r", b" ").replace(b"\n", b" ")

@@ -17,6 +17,7 @@ from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic.batch_queues import PlainWrite
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text
@@ -115,6 +116,11 @@ class Store:
         if not self._is_scheduled:
             self._schedule()
 
+    def add_plain(self, plain: PlainWrite) -> None:
+        self._scheduler.add_plain(plain)
+        if not self._is_scheduled:
+            self._schedule()
+
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
         """Return whether the commands started at `began` seem to have timed out in the cluster.
 
@@ -168,9 +174,15 @@ class Store:
         self._is_scheduled = False
         scheduler, now = self._scheduler, runtime.monotonic()
         for request in scheduler.advance(now, runtime.wall_ms()):
-            deadline = min([job.deadline for row in request.batch.rows for job in row.jobs])
+            deadline = min([row.deadline for row in request.batch.rows])
             expires = min(deadline, now + self.timeout_s) + LAST_ATTEMPT_SHARE * self.timeout_s
             self._ask(request.message, expires, partial(self._on_reply, request))
+        applied, scheduler.applied = scheduler.applied, []
+        for sender, total in applied:
+            try:
+                sender.on_applied(total)
+            except Exception as error:
+                report_bug(error, "while answering a Redis command")
         finished, scheduler.finished = scheduler.finished, []
         for job in finished:
             job.end()

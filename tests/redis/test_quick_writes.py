@@ -18,6 +18,7 @@ QUICK = [
     *"SET a 1 EX 0|SET a 1 EX|SETEX a 90 007|INCR a|SET '' v|SET langgraph/head/t v".split("|"),
     *(f"INCR dynamo-ray:{kind}:{'0' * 40}" for kind in ("script", "columns", "first-seen")),
     f"SET {'k' * 1025} v",
+    *f"SET n {2**63 - 2}|INCR n|INCR n|SET n ''|incr n|INCRBY m 07|incrby m {'9' * 18}".split("|"),
 ]
 OTHERS = ["TTL a", "SET a", "INCR a b", "SET a 2 get", 'SET a "\\r\\n"', "MULTI", "INCR c", "EXEC"]
 
@@ -106,7 +107,7 @@ def test_write_that_hits_an_internal_error_leaves_its_key_unchanged_and_usable(
             redis, put = await cluster.redis(), Cell.put
             with monkeypatch.context() as patch:
                 patch.setattr(Cell, "put", lambda *arguments: put(*arguments) or 1 / 0)
-                deliver(cluster, "SET a 5")
+                deliver(cluster, "SET a 5 EX 9")
                 assert (await redis.read()).startswith("ERR internal error")
             assert await redis("INCR a") == 1
 

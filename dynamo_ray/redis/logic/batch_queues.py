@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.client.exact import MAX_KEYS, failures_of
@@ -20,6 +21,8 @@ WRITES = READS._replace(gathered=range(8, MAX_KEYS + 1), gather_share=0.5, max_g
 NO_WRITE = Write(Kind.GET)
 # IF_INTEGER admits 18 digits, so hundreds of such amounts cannot overflow 64 bits in any order.
 MAX_MERGED_AMOUNT = 10**16
+WriteFields = tuple[Kind, bytes | None, int | None, int]
+"""The fields of a Write as a plain tuple, which is several times quicker to create."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -35,17 +38,41 @@ class Row:
     amounts: Sequence[int] = ()
     """The amount that each job adds, if `write` adds the sum for several jobs."""
 
+    @property
+    def deadline(self) -> float:
+        return min([job.deadline for job in self.jobs])
 
-class RowQueue(BatchQueue[Row]):
+
+class PlainSender(Protocol):
+    """A Redis connection whose only running command is a PlainWrite."""
+
+    def as_job(self) -> Job:
+        """Return the command as a job, which then delivers the reply."""
+
+    def on_applied(self, total: bytes | None) -> None:
+        """Reply to the command. `total` is the result of an increment, and None for a SET."""
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class PlainWrite:
+    """A valid SET or increment. It needs no Job or Row unless its key is busy or it fails."""
+
+    key: bytes
+    write: WriteFields
+    deadline: float
+    sender: PlainSender
+
+
+class RowQueue(BatchQueue[Row | PlainWrite]):
     """A queue of reads or of writes, whose requests and replies stay within the size limits."""
 
     def __init__(self, limits: Limits, has_writes: bool = False) -> None:
-        size_of = (lambda row: len(row.write.value or b"")) if has_writes else None
+        size_of = (lambda row: len(row.write[1] or b"")) if has_writes else None
         super().__init__(WRITES if has_writes else READS, size_of)
         self.has_writes, self._limits = has_writes, limits
         self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
 
-    def next_batch(self) -> list[Row]:
+    def next_batch(self) -> list[Row | PlainWrite]:
         most = max(1, MAX_REPLY_BYTES // (self._value_bytes + 1))
         return self.take(min(most, MAX_KEYS, self._limits.batch_keys), self._limits.batch_bytes)
 

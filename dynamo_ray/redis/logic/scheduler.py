@@ -9,6 +9,9 @@ Writes to a key run one batch (*turn*) at a time, and all waiting jobs join the 
 contended key costs one read and one write per batch (no read if all jobs overwrite it, or all add
 to it), and this coordinator's clients never conflict with each other. A job is answered only when
 the write that includes it is acknowledged (rule conditional-commands).
+
+A lone SET or increment of an idle key (a *plain write*) is a turn by itself, and needs no job or
+cell. If it is late or does not succeed, it becomes a job, and the usual rules apply.
 """
 
 from __future__ import annotations
@@ -30,8 +33,15 @@ from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.redis.logic.batch_queues import NO_WRITE, Row, RowQueue, merged
-from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
+from dynamo_ray.redis.logic.batch_queues import (
+    NO_WRITE,
+    PlainSender,
+    PlainWrite,
+    Row,
+    RowQueue,
+    merged,
+)
+from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead, Write
 from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text
 from dynamo_ray.redis.logic.jobs import Job
 
@@ -39,13 +49,14 @@ MAX_JOBS_PER_TURN = 128
 MAX_SHORTCUTS = 3
 BACKOFF = Backoff(0.001, 0.05)
 IMMEDIATE_RETRIES = 2  # after a conflict
+DONE, ADD = Outcome.DONE, Kind.ADD
 
 
 class Request(NamedTuple):
     """A batch of reads or writes for the coordinator. Pass its reply to `Scheduler.on_reply`."""
 
     queue: RowQueue
-    batch: SentBatch[Row]
+    batch: SentBatch[Row | PlainWrite]
     message: ClientExact
 
 
@@ -64,6 +75,8 @@ class Scheduler:
 
     def __init__(self, client_id: bytes, limits: Limits) -> None:
         self.finished: list[Job] = []
+        self.applied: list[tuple[PlainSender, bytes | None]] = []
+        """The senders of the plain writes that have succeeded, with each increment's result."""
         self._client_id = client_id
         self._limits = limits
         self._client = ExactClient(client_id, keeps_own_time=True)
@@ -75,6 +88,9 @@ class Scheduler:
         self._batch_queues = self._gets, self._inspections, self._writes, self._corrected
         self._readers: dict[bytes, list[Job]] = {}  # not yet in `_gets`
         self._writers: dict[bytes, KeyQueue] = {}
+        # A key is in at most one of `_writers` and these two.
+        self._new_plain: dict[bytes, PlainWrite] = {}  # not yet in `_writes`
+        self._plain_keys: set[bytes] = set()  # whose plain write is queued or in flight
         self._with_invalid_key: list[Job] = []
         self._due_keys: list[bytes] = []  # those whose next turn can begin
         self._paused: list[tuple[float, Row]] = []
@@ -88,11 +104,14 @@ class Scheduler:
         elif not writes:
             self._readers.setdefault(key, []).append(job)
         else:
-            queue = self._writers.get(key)
-            if queue is None:
-                queue = self._writers[key] = KeyQueue()
-                self._due_keys.append(key)
-            queue.jobs.append(job)
+            self._queue_of(key).jobs.append(job)
+
+    def add_plain(self, plain: PlainWrite) -> None:
+        key = plain.key
+        if key in self._writers or key in self._plain_keys or key in self._new_plain:
+            self._queue_of(key).jobs.append(plain.sender.as_job())
+        else:
+            self._new_plain[key] = plain
 
     def advance(self, now: float, wall_ms: int) -> list[Request]:
         """Return requests to send to the coordinator. Call after each event and at `wakes_at`."""
@@ -108,6 +127,10 @@ class Scheduler:
             self._paused = [one for one in self._paused if one[0] > now]
             for row in due:
                 self._requeue(row)
+        if self._new_plain:
+            self._plain_keys.update(self._new_plain)
+            self._writes.rows.extend(self._new_plain.values())
+            self._new_plain = {}
         gets = self._gets
         if self._readers and gets.opens_at <= now:
             gets.rows.extend(map(Row, self._readers, self._readers.values()))
@@ -141,10 +164,11 @@ class Scheduler:
         if queue.has_writes:
             self._client.finish(request.message.ids, reply, wall_ms)
         for failure in failures_of(reply, len(rows)):
+            row = self._as_row(rows[failure.index])
             if queue.has_writes and isinstance(reply, ExactDone) and is_id_refused(failure):
-                for job in rows[failure.index].jobs:
+                for job in row.jobs:
                     job.needs_cluster_time = True
-            self._on_failure(rows[failure.index], failure, queue.has_writes)
+            self._on_failure(row, failure, queue.has_writes)
         if isinstance(reply, ExactDone):
             self._on_results(request, reply)
 
@@ -153,6 +177,29 @@ class Scheduler:
         self._now, self._wall_ms = now, wall_ms
 
     # ---- turns
+
+    def _queue_of(self, key: bytes) -> KeyQueue:
+        """Return the key's queue of writers. A new one takes over the key's plain write, if any."""
+        queue = self._writers.get(key)
+        if queue is not None:
+            return queue
+        queue = self._writers[key] = KeyQueue()
+        if key in self._plain_keys:
+            self._plain_keys.remove(key)
+            queue.open_rows = 1
+        else:
+            self._due_keys.append(key)
+            if key in self._new_plain:  # so that it can share a write with the next commands
+                queue.jobs.append(self._new_plain.pop(key).sender.as_job())
+        return queue
+
+    def _as_row(self, row: Row | PlainWrite) -> Row:
+        """Give a plain write that is late or has failed a job, which can be retried or failed."""
+        if isinstance(row, Row):
+            return row
+        self._queue_of(row.key)
+        write = Write(*row.write)
+        return Row(row.key, [row.sender.as_job()], True, write, is_shortcut=write.kind == ADD)
 
     def _begin_turn(self, key: bytes) -> None:
         queue = self._writers[key]
@@ -222,13 +269,13 @@ class Scheduler:
 
     def _send(self, queue: RowQueue) -> list[Request]:
         rows, now = queue.next_batch(), self._now
-        late = {row: None for row in rows for job in row.jobs if job.deadline < now}
-        for row in late:
+        for late in [row for row in rows if row.deadline < now]:
+            row = self._as_row(late)
             if queue.has_writes:  # its value may include the changes of the late jobs
-                rows.remove(row)
+                rows.remove(late)
                 self._retry(row, OVERLOADED, is_immediate=True)
             elif not self._drop_late(row, OVERLOADED):
-                rows.remove(row)
+                rows.remove(late)
         if not rows:
             return []
         batch = queue.on_sent(rows, now)
@@ -253,16 +300,24 @@ class Scheduler:
             strict=True,
         )
         failed = {request.batch.rows[failure.index] for failure in reply.failures}
-        for row, outcome, version, value, left_ms in results:
-            if failed and row in failed:
+        for sent, outcome, version, value, left_ms in results:
+            if failed and sent in failed:
                 continue
+            if type(sent) is PlainWrite and outcome == DONE:
+                self.applied.append((sent.sender, value if sent.write[0] is ADD else None))
+                if sent.key in self._plain_keys:
+                    self._plain_keys.remove(sent.key)
+                else:
+                    self._release(sent.key)
+                continue
+            row = self._as_row(sent)
             if queue is self._gets:
                 self._on_read(row, Cell(row.key, limits, wall_ms, value, version, left_ms))
             elif queue is self._inspections:
                 self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
             elif row.is_shortcut:
                 self._on_shortcut(row, outcome, version, value)
-            elif outcome == Outcome.DONE:
+            elif outcome == DONE:
                 self._finish(row)
             else:
                 self._retry(row, CONTENDED, row.jobs[0].tries < IMMEDIATE_RETRIES)

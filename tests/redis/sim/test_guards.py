@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from dynamo_ray.core.client.exact import may_retry
+from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.redis import connection
 from dynamo_ray.redis.commands import transactions
 from dynamo_ray.redis.logic import failures, scheduler
@@ -113,7 +115,27 @@ def refused_writes_count_as_done(patch):
     patch.setattr(Scheduler, "_retry", lambda self, row, *_, **__: self._finish(row))
 
 
+def plain_sets_are_answered_at_once(patch):
+    add = Scheduler.add_plain
+
+    def answering(self, plain):
+        if plain.write[0] == Kind.SET:
+            self.applied.append((plain.sender, None))
+            job = replace(plain.sender.as_job(), to=lambda _: None)
+            plain.sender = SimpleNamespace(as_job=lambda: job, on_applied=job.to)
+        add(self, plain)
+
+    patch.setattr(Scheduler, "add_plain", answering)
+
+
 GUARDS = (
+    Guard(
+        "conditional-commands",
+        "a plain SET is answered only once its write is acknowledged",
+        plain_sets_are_answered_at_once,
+        SLOW,
+        caught_by=("linearizable",),
+    ),
     Guard(
         "conditional-commands",
         "a command's write requires the version that it has read",

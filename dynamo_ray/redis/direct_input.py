@@ -1,0 +1,33 @@
+"""Lets the event loop's C code read a Redis client's socket, which is quicker than asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from dynamo_ray.wire.event_loop import InlineLoop
+
+
+class Receiver(NamedTuple):
+    """The methods that the event loop calls on a connection that is bound to no fast path."""
+
+    data_received: Callable[[bytes], None]
+    abort: Callable[[str], None]  # after `data_received` has raised
+
+
+def read_directly(
+    transport: asyncio.Transport, on_input: Callable[[bytes], None], on_bug: Callable[[], None]
+) -> Callable[[], None] | None:
+    """Pass the transport's input to `on_input`. Return the function that ends this, or None.
+
+    None means that the loop has no C code. The transport still handles pauses, errors and the end
+    of the input, and may read while it has unsent output.
+    """
+    loop = asyncio.get_running_loop()
+    if not isinstance(loop, InlineLoop):
+        return None
+    receiver: Any = Receiver(on_input, lambda _: on_bug())
+    inline = loop.open_inline(receiver, transport)
+    return partial(loop.close_inline, inline, transport.get_extra_info("socket").fileno())

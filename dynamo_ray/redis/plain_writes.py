@@ -1,0 +1,40 @@
+"""Recognises a lone SET without options, INCR or INCRBY, which the replicas can run by themselves.
+
+Such a command skips the parser and the command's function, so this module must produce the same
+write as they do. It leaves every command that they might refuse to them.
+"""
+
+from __future__ import annotations
+
+from dynamo_ray.core.messages.exact import IF_INTEGER, Kind
+from dynamo_ray.core.settings import Limits
+from dynamo_ray.redis.logic.batch_queues import WriteFields
+from dynamo_ray.redis.logic.own_keys import is_surely_users
+from dynamo_ray.redis.parser import BULK_HEADERS, SHORT_BYTES
+
+SET, ADD = Kind.SET, Kind.ADD
+MAX_DIGITS = 18  # so many always fit into 64 bits
+
+
+def plain_write(data: bytes, limits: Limits) -> tuple[str, bytes, WriteFields] | None:
+    """Return the command's name, key and write if `data` is one plain write, or else None."""
+    if len(data) > SHORT_BYTES:
+        return None
+    write: WriteFields
+    match data.split(b"\r\n"):
+        case b"*3", b"$3", b"SET" | b"set", key_header, key, header, value, b"":
+            name, write = "set", (SET, value, None, 0)
+        case b"*2", b"$4", b"INCR" | b"incr", key_header, key, b"":
+            header, value = b"$1", b"1"
+            name, write = "incr", (ADD, value, IF_INTEGER, 0)
+        case b"*3", b"$6", b"INCRBY" | b"incrby", key_header, key, header, value, b"":
+            if not value.isdigit() or value.startswith(b"0") or len(value) > MAX_DIGITS:
+                return None
+            name, write = "incrby", (ADD, value, IF_INTEGER, 0)
+        case _:
+            return None
+    key_bytes, value_bytes = len(key), len(value)
+    if key_header != BULK_HEADERS[key_bytes] or header != BULK_HEADERS[value_bytes]:
+        return None
+    fits = 0 < key_bytes <= limits.key_bytes and value_bytes <= limits.value_bytes
+    return (name, key, write) if fits and is_surely_users(key) else None
