@@ -106,8 +106,10 @@ def compare(servers: dict[str, Server], case: Case, rounds: int, seconds: float)
     for _ in range(rounds):
         for name, server in servers.items():
             rates[name].append(rate(server, case, max(warm_up, requests[name])))
-    ratios = [ours / theirs for ours, theirs in zip(rates[OURS], rates[BASELINE], strict=True)]
-    cells = [case.name, *(f"{median(some):,.0f}" for some in rates.values()), spread(ratios)]
+    cells = [case.name, *(f"{median(some):,.0f}" for some in rates.values())]
+    for peer in BASELINE, SYNCED:
+        pairs = zip(rates[OURS], rates[peer], strict=True)
+        cells.append(spread([ours / theirs for ours, theirs in pairs]))
     return f"| {' | '.join(cells)} |"
 
 
@@ -126,8 +128,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         }
         for server in servers.values():
             load(server)
-        print(f"| requests per second | {' | '.join(servers)} | ratio to {BASELINE} |")
-        print("|---" * (len(servers) + 2) + "|")
+        columns = "requests per second", *servers, f"ratio to {BASELINE}", f"ratio to {SYNCED}"
+        print(f"| {' | '.join(columns)} |")
+        print("|---" * len(columns) + "|")
         for case in CASES:
             print(compare(servers, case, options.rounds, options.seconds), flush=True)
 
