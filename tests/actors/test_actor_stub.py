@@ -61,7 +61,7 @@ def test_actor_classes_have_all_methods_of_first_release() -> None:
 
 
 @pytest.mark.extended
-def test_wrapped_actor_loads_without_installed_package() -> None:
+def test_actor_stub_unpickles_and_reports_the_error_if_dynamo_ray_is_not_installed() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOADED],
         input=cloudpickle.dumps(CLASSES[NODE]),

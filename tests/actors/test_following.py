@@ -74,7 +74,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     return [Loop(name, server, threading.Event()) for name in names]
 
 
-def test_journal_write_is_refused_unless_its_version_is_newer_than_the_stored_one(store):
+def test_journal_of_node_changes_can_be_overwritten_only_by_a_newer_version(store):
     for version in range(1, 20):
         assert write_journal(ID, Journal(version, "c1"))
     assert not write_journal(ID, Journal(19, "c2"))
@@ -224,7 +224,7 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_is_chosen_only_when_its_own_storage_node_is_replaced(
+def test_host_with_an_unmounted_disk_gets_a_new_node_only_to_replace_the_node_that_it_had(
     monkeypatch,
 ):
     ray = SpreadRay(monkeypatch)

@@ -62,7 +62,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
     return Fake(monkeypatch)
 
 
-def test_displaced_coordinator_moves_back_once_its_machines_storage_node_answers(
+def test_coordinator_moves_back_to_its_original_machine_once_the_node_there_answers(
     fake: Fake,
 ) -> None:
     assert fake.due() == []
@@ -108,7 +108,7 @@ def test_coordinator_pool_is_resized_to_one_per_node_unless_the_pool_size_is_fix
     assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]
 
 
-def test_coordinator_leaves_a_machine_without_data_only_in_a_cluster_spread_over_machines(
+def test_coordinator_on_a_machine_that_stores_no_data_is_moved_only_if_the_spread_option_is_on(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.on["c3"] = ""

@@ -72,7 +72,7 @@ def test_hosted_server_starts_and_answers(
     assert (call, kind) == (1, STATUSED) and '"n1"' in answer
 
 
-def test_failed_start_is_reported_and_retried(
+def test_server_that_fails_to_start_reports_the_error_and_tries_again(
     host: Callable[..., HostedServer], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     full = [OSError("the disk takes no writes") for _ in range(5)]
@@ -92,7 +92,7 @@ def test_server_that_never_starts_can_be_closed(
     assert hosted.describe(10)["state"] == "failed"
 
 
-def test_error_while_handling_message_is_raised(
+def test_exception_in_the_servers_message_handler_reaches_the_caller(
     host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     hosted = host(opener_of(tmp_path, []))
@@ -140,7 +140,7 @@ def test_concurrent_close_waits_for_first_close(
         assert [end.result(30) for end in ends] == [None, None]
 
 
-def test_closing_server_reports_state_ending(
+def test_server_status_says_that_the_server_is_ending_during_and_after_close(
     host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     """A closing server reports the state "ending" without reading its closed log."""

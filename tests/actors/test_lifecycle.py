@@ -54,7 +54,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def test_stopping_another_ray_cluster_keeps_this_process_connected(
+def test_process_stays_connected_to_its_ray_cluster_when_it_stops_a_different_one(
     ray_here: str, tmp_path: Path
 ) -> None:
     import ray

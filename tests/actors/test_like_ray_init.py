@@ -29,7 +29,7 @@ Run = Callable[..., str]
         ("start", "durabilty", "durability"),
     ],
 )
-def test_misspelt_option_is_refused(call: str, wrong: str, right: str) -> None:
+def test_error_for_a_misspelt_option_suggests_a_fix(call: str, wrong: str, right: str) -> None:
     with pytest.raises(TypeError, match=f"argument '{wrong}'; did you mean '{right}'"):
         getattr(dynamo_ray, call)("a", **{wrong: "x"})
 
@@ -44,7 +44,7 @@ def test_type_hint_of_the_durability_option_lists_all_levels() -> None:
     assert get_args(levels) == tuple(Durability.__members__)
 
 
-def test_options_replace_the_defaults_of_a_local_ray(
+def test_users_ray_options_override_the_defaults_when_a_local_ray_is_started(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     given: dict[str, Any] = {}
@@ -113,7 +113,7 @@ for turn in ("first", "second"):  # by the second, Ray has read the member's log
 
 
 @pytest.mark.ray
-def test_driver_gets_its_ray_options_and_sees_task_output_but_no_member_output(run: Run) -> None:
+def test_ray_options_apply_and_driver_sees_output_of_tasks_but_not_of_members(run: Run) -> None:
     output = run(DRIVER)
     assert "err of a task" in output and "of a member" not in output
 

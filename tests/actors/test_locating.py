@@ -66,7 +66,7 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     return fake
 
 
-def test_next_member_is_queried_only_if_previous_is_silent(actors: Actors) -> None:
+def test_cluster_lookup_asks_one_member_at_a_time_until_one_answers(actors: Actors) -> None:
     assert fleet.locate("carts").config.name == "carts"
     assert len(actors.asked) == 1
     for _ in range(64):

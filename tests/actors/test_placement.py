@@ -96,7 +96,7 @@ def test_unreachable_machine_is_probed_only_once(
     assert "machine m2 at 192.0.2.2 does not answer" in caplog.text
 
 
-def test_returned_machine_is_found_by_later_probe(
+def test_unreachable_machine_is_listed_again_once_it_answers_a_probe(
     play: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = play(set(), lost={OLD, OTHER})
@@ -106,7 +106,7 @@ def test_returned_machine_is_found_by_later_probe(
     assert [one.name for one in machines()] == ["m1", "m2"]
 
 
-def test_machines_are_probed_by_ray_tasks_if_none_accepts_a_connection(play: Any) -> None:
+def test_machines_are_probed_through_ray_if_none_can_be_reached_directly(play: Any) -> None:
     """If this process can reach no machine directly, all are checked through Ray instead."""
     fake = play({OLD}, lost={OLD, NEW, OTHER})
     assert [one.name for one in machines()] == ["m1", "m2"]
@@ -129,7 +129,7 @@ def test_two_live_machines_with_same_name_are_refused(play: Any) -> None:
         machines()
 
 
-def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
+def test_nodes_stay_pinned_to_an_unresponsive_machine_that_was_not_replaced(play: Any) -> None:
     """Nodes stay pinned to an unresponsive machine, because no other machine has their disk."""
     fake = play({OLD})
     del fake.known[1]
@@ -137,7 +137,7 @@ def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_actor_may_start_on_the_old_or_the_new_ray_node_of_its_machine_if_neither_responds(
+def test_actor_stays_pinned_to_a_machine_whose_old_and_new_ray_nodes_are_both_unresponsive(
     play: Any,
 ) -> None:
     play({OLD, NEW})
@@ -145,7 +145,7 @@ def test_actor_may_start_on_the_old_or_the_new_ray_node_of_its_machine_if_neithe
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_placed_actor_requests_a_token_amount_of_memory_so_that_ray_schedules_it_reliably(
+def test_actor_placed_on_a_machine_requests_one_byte_of_memory_so_that_ray_schedules_it(
     play: Any,
 ) -> None:
     """Actors request one byte of memory.

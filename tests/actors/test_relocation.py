@@ -95,7 +95,7 @@ def test_only_the_coordinator_in_charge_of_a_lost_machine_relocates_its_actors(
     assert (fake.ended, fake.begun) == ([], [])
 
 
-def test_members_move_only_after_long_silence_of_machine(
+def test_actors_are_relocated_only_after_their_machine_has_been_unresponsive_for_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The machine is checked again before members move, and Ray errors do not stop the checks."""

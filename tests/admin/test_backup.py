@@ -148,7 +148,7 @@ def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
 
 
 @pytest.mark.extended
-def test_restore_dry_run_counts_new_newer_concurrent_and_already_known_keys(tmp_path: Path) -> None:
+def test_restore_dry_run_counts_keys_by_how_backup_and_cluster_differ(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
@@ -259,7 +259,7 @@ def test_restore_retries_only_temporary_refusals(
     run(scenario())
 
 
-def test_backup_stays_unfinished_if_w_nodes_are_missing(tmp_path: Path) -> None:
+def test_backup_tolerates_one_dead_node_but_stays_unfinished_with_two(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()

@@ -52,7 +52,7 @@ def forget(server: NodeServer, count: int) -> int:
 
 
 @pytest.mark.extended
-def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None:
+def test_anti_entropy_alone_repairs_a_node_that_missed_writes(tmp_path: Path) -> None:
     async def scenario() -> None:
         # No hints are kept, as if the stand-ins were full or had died too.
         settings = Settings(partitions=8, times=SETTINGS.times, limits=Limits(hint_bytes=1))

@@ -52,7 +52,7 @@ def test_folders_of_tests_mirror_the_source() -> None:
     assert not folders_without_source(files_in("tests"), source)
 
 
-def test_checked_files_include_product_and_tests() -> None:
+def test_architecture_checks_cover_the_library_the_cli_and_the_tests() -> None:
     assert {"dynamo_ray/__init__.py", "cli/__init__.py", "tests/conftest.py"} <= {
         module.path for module in all_modules()
     }

@@ -77,7 +77,7 @@ def test_benchmark_aborts_if_the_store_falls_far_behind_the_schedule(store: Scri
         run_schedule(store, [b"slow"] * 10, period_s=0.5)
 
 
-def test_table_takes_percentiles_of_all_rounds_together() -> None:
+def test_results_table_computes_percentiles_from_the_pooled_samples_of_all_runs() -> None:
     runs = [Run([0.001] * 1000, [0.002], 0.5, 1, 0), Run([0.25] * 2, [0.002], 0.25, 2, 4)]
     assert table({"store": Column(runs, [0.003])})[2:10] == [
         "| get, median | 1.00 ms |",

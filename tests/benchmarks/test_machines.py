@@ -52,7 +52,7 @@ def test_independent_clusters_scale_linearly() -> None:
     assert not any(point.latencies.failed for point in points.values())
 
 
-def test_fit_recovers_the_cpu_costs_from_measured_times() -> None:
+def test_least_squares_fit_finds_the_cpu_cost_per_call_and_per_byte() -> None:
     work = (10, 0), (20, 300), (30, 6000)
     groups = [Group(CLIENT, 5, calls, size, 3 * calls + 0.01 * size) for calls, size in work]
     assert least_squares(groups) == pytest.approx((3, 0.01))
@@ -73,7 +73,7 @@ def test_command_plots_the_scaling_curve_and_prints_the_smallest_speedup(
 
 
 @pytest.mark.slow
-def test_nodes_coordinators_and_clients_are_all_charged_cpu_time() -> None:
+def test_fitted_cpu_cost_per_call_is_nonzero_for_nodes_coordinators_and_clients() -> None:
     assert all(fit_prices(operations=500).call_s.values())
 
 

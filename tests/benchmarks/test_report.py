@@ -260,7 +260,7 @@ class TestRounds:
             asyncio.run(workloads.load_and_check(Forgetful("forgetful"), self.space))
 
 
-def test_processor_time_covers_child_processes_and_is_per_key() -> None:
+def test_benchmark_counts_the_cpu_time_of_child_processes_and_reports_it_per_key() -> None:
     code = "import time\nwhile time.process_time() < 0.2: pass\nprint(flush=True)\ninput()"
     command = [sys.executable, "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:

@@ -6,11 +6,11 @@ from benchmarks.processor import Case
 from benchmarks.scaling import Taken, told
 
 
-def test_idle_processor_time_is_subtracted() -> None:
+def test_cpu_time_of_an_idle_cluster_is_subtracted_from_the_measurement() -> None:
     assert Taken(10, 6, 4).less(Taken(2, 1, 0), 3) == Taken(4, 3, 4)
 
 
-def test_cluster_sizes_are_compared_within_each_round() -> None:
+def test_cost_ratios_between_cluster_sizes_use_measurements_of_the_same_round() -> None:
     """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     case = Case("a put", "put", 1, 1)
     small = [Taken(10, 5, 5), Taken(20, 10, 10), Taken(10, 5, 5)]

@@ -45,7 +45,7 @@ CODES = [
 
 
 @pytest.mark.parametrize("error, code", CODES, ids=lambda one: type(one).__name__)
-def test_each_error_gives_its_exit_code_and_one_line(
+def test_failing_command_prints_one_line_and_exits_with_the_code_for_its_error_type(
     error: BaseException, code: int, dr: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(target: object) -> None:

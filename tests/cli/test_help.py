@@ -47,7 +47,7 @@ def test_help_groups_options_into_sections_also_when_piped(dr: Command) -> None:
     assert "--strict" in shown["Quorum"] and "--token" in shown["Which cluster"]
 
 
-def test_each_command_synonym_maps_an_unused_name_to_an_existing_command() -> None:
+def test_command_synonyms_point_to_real_commands_and_are_not_commands_themselves() -> None:
     assert SYNONYMS.keys().isdisjoint(PATHS) and {*SYNONYMS.values()} <= {*PATHS}
 
 

@@ -75,7 +75,7 @@ def takers_of_text(command: Any, path: list[str]) -> Iterator[tuple[str, str, li
         yield from takers_of_text(inner, [*path, name])
 
 
-def test_empty_argument_is_refused_except_where_allowed(
+def test_commands_refuse_an_empty_string_for_any_parameter_not_on_an_allowlist(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An unset variable in a script must not make a command act on a different target."""

@@ -16,7 +16,7 @@ def test_version_command_prints_version(dr: Command) -> None:
 
 
 @pytest.mark.extended
-def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> None:
+def test_version_command_says_why_native_code_is_not_in_use(dr_in_a_process: Command) -> None:
     """`version` explains a disabled fast path. Uses a subprocess, which has not loaded it yet."""
     shown = dr_in_a_process("version", DYNAMO_RAY_NATIVE="0")
     assert shown.out.endswith(b"lane        Python: DYNAMO_RAY_NATIVE=0 is set\n")

@@ -331,7 +331,7 @@ def ray_elsewhere(monkeypatch: pytest.MonkeyPatch) -> RayElsewhere:
     return ray
 
 
-def test_cluster_location_from_ray_is_remembered(
+def test_connect_by_name_asks_ray_for_the_cluster_address_once_and_caches_it(
     cluster: Threaded, ray_elsewhere: RayElsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ray_elsewhere.known = cluster.cluster

@@ -77,7 +77,7 @@ def test_read_split_over_tasks_returns_each_live_key_once(
 
 
 @pytest.mark.extended
-def test_siblings_raise_error_or_are_listed_or_resolved(served: Threaded) -> None:
+def test_dataset_read_can_raise_on_siblings_list_them_or_resolve_them(served: Threaded) -> None:
     with pytest.raises(ConflictError, match=r"the key b'twice' has 2") as caught:
         rows_of(ReadSpec(arguments(served), "error", None))
     assert caught.value.key == b"twice" and set(caught.value.siblings) == {b"1", b"2"}
@@ -97,7 +97,7 @@ def test_siblings_raise_error_or_are_listed_or_resolved(served: Threaded) -> Non
         rows_of(ReadSpec(arguments(served), keep_all, None))
 
 
-def test_codec_decodes_values(served: Threaded) -> None:
+def test_dataset_read_decodes_values_and_names_a_key_it_cannot_decode(served: Threaded) -> None:
     read = ReadSpec(arguments(served), last_write_wins, "json")
     anything = ReadSpec(read.arguments, "list", None)
     partition = next(p for p in range(256) if rows_of(anything, [p]))
@@ -116,7 +116,7 @@ def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> Non
             rows_of(ReadSpec(arguments(threaded), "error", None))
 
 
-def test_rows_are_written_and_counted(tmp_path: Path) -> None:
+def test_dataset_write_counts_the_rows_it_stored_and_those_it_refused(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         data = [
             pa.table({"id": ["a", "b"], "v": [{"n": 1}, {"n": 2}], "more": [0, 0]}),
@@ -269,7 +269,7 @@ def test_dataset_schema_check_accepts_supported_key_and_value_column_types(datas
     check_dataset(dataset, ("key", "value"), is_coded=False)
 
 
-def test_batch_error_counts_all_failures_but_keeps_only_some(monkeypatch: Any) -> None:
+def test_write_error_counts_all_failed_keys_but_lists_a_limited_number(monkeypatch: Any) -> None:
     monkeypatch.setattr(dataset_writing, "MAX_REFUSALS", 3)
     wrong = BadRequestError("wrong")
     parts = [Tally(500, refused=2, failures={i: wrong, i + 1: wrong}) for i in (0, 2)]

@@ -84,7 +84,7 @@ def test_deletion_refuses_folder_of_other_cluster(carts: Path) -> None:
     assert (carts / "n1").exists()
 
 
-def test_deletion_checks_all_machines_first(
+def test_delete_cluster_checks_every_machine_before_it_deletes_anything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from dynamo_ray.actors import placement

@@ -95,7 +95,7 @@ def test_node_memory_setting_persists_until_changed(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600 and [*tmp_path.iterdir()] == [path]
 
 
-def test_node_memory_does_not_change_cluster_file_format(tmp_path: Path) -> None:
+def test_setting_node_memory_keeps_the_format_version_of_the_cluster_file(tmp_path: Path) -> None:
     plain, full = tmp_path / "plain", tmp_path / "full"
     create_or_read(plain, "x", arguments())
     create_or_read(full, "x", StartArguments({}, None, (), (), node_memory="2GB"))
@@ -529,7 +529,7 @@ def test_setting_of_wrong_type_is_refused(wrong: StartArguments, words: str) -> 
     OLD.plain()
 
 
-def test_iterator_in_place_of_list_is_refused() -> None:
+def test_start_refuses_node_weights_given_as_an_iterator_and_asks_for_a_list() -> None:
     """An iterator is refused, because validation would consume it."""
     with pytest.raises(WrongTypeError, match="which is tuple_iterator; give a list of numbers"):
         arguments(weights=iter((1, 2, 1))).plain()  # type: ignore[arg-type]

@@ -133,7 +133,7 @@ def test_deletion_keeps_directories_that_may_belong_to_another_cluster(
 
 
 @pytest.mark.parametrize("options", [{"n": 6}, {"zones": ["a"]}, {"weights": [1]}])
-def test_refused_start_writes_no_machine_name_to_any_disk(
+def test_start_with_invalid_settings_writes_no_file_to_any_disk(
     hosts: Hosts, options: dict[str, Any]
 ) -> None:
     with pytest.raises(SettingsError):
@@ -141,7 +141,7 @@ def test_refused_start_writes_no_machine_name_to_any_disk(
     assert not hosts.files()
 
 
-def test_start_writes_machine_names_only_to_disks_it_uses_and_removes_them_on_failure(
+def test_machine_name_files_are_written_only_to_used_disks_and_are_removed_if_start_fails(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:

@@ -123,7 +123,7 @@ def test_replacement_that_cannot_keep_copies_apart_needs_force(
     assert cluster.known.view.removals
 
 
-def test_replacement_does_not_plan_replicas_on_a_second_node_of_the_lost_machine(
+def test_replace_node_is_refused_if_two_replicas_would_have_to_share_a_surviving_machine(
     monkeypatch,
 ) -> None:
     with pytest.raises(BadRequestError, match="on one machine"):

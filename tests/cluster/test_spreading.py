@@ -119,7 +119,7 @@ def test_ray_nodes_that_share_a_data_disk_count_as_one_machine(tmp_path: Path) -
     assert machine.ray_nodes == ("a", "b") and not problems
 
 
-def test_cloned_disk_and_its_original_are_not_used(tmp_path: Path) -> None:
+def test_two_machines_are_both_excluded_if_one_disk_is_a_clone_of_the_other(tmp_path: Path) -> None:
     disk_names.inspect(tmp_path / "a", give_name="a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     nodes = [RayNode(x, {}, x, False, disk_names.inspect(tmp_path / x, x)) for x in "abc"]

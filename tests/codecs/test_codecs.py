@@ -79,7 +79,7 @@ def test_json_is_compact_and_keeps_unicode() -> None:
     assert codec("json").encode({"a": [1, "ü"]}) == '{"a":[1,"ü"]}'.encode()
 
 
-def test_values_of_older_versions_are_decoded() -> None:
+def test_json_nan_and_msgpack_integer_keys_written_by_older_releases_still_decode() -> None:
     assert math.isnan(codec("json").decode(b"NaN"))
     assert codec("msgpack").decode(b"\x81\x01\xa1a") == {1: "a"}
 

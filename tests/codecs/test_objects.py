@@ -129,7 +129,7 @@ def test_equal_sets_have_equal_bytes() -> None:
     assert encode({0, 8}) == encode(set([8, 0]))
 
 
-def test_large_array_is_copied_once() -> None:
+def test_encoding_or_decoding_a_large_array_makes_only_one_copy_in_memory() -> None:
     array = np.ones(250_000, "float32")
     data = encode(array)
     assert len(data) < array.nbytes + 40
@@ -203,7 +203,7 @@ INVALID = {
 
 
 @pytest.mark.parametrize("message", INVALID)
-def test_invalid_value_is_refused(message: str) -> None:
+def test_decoding_invalid_bytes_raises_a_value_error_that_says_why(message: str) -> None:
     with pytest.raises(ValueError, match=message):
         decode(INVALID[message])
 
@@ -213,7 +213,7 @@ def test_huge_length_fields_allocate_no_memory() -> None:
     assert peak_bytes(decode, data) < 500_000
 
 
-def test_arrow_schema_that_inflates_by_reusing_one_long_column_name_is_refused() -> None:
+def test_decoder_refuses_an_arrow_schema_that_expands_beyond_the_size_of_its_message() -> None:
     data = bytearray(streamed(pa.schema([("x" * 5000, pa.int8()), ("y", pa.int8())]).empty_table()))
     columns = data.index(struct.pack("<I", 2)) + 4
     struct.pack_into("<I", data, columns + 4, struct.unpack_from("<I", data, columns)[0] - 4)
@@ -263,7 +263,7 @@ def test_decoding_corrupted_bytes_raises_only_value_errors(value: Any) -> None:
             decode(damaged)
 
 
-def test_plain_values_import_no_large_library() -> None:
+def test_codec_for_builtin_types_does_not_import_numpy_pyarrow_or_pydantic() -> None:
     program = (
         "import sys, dynamo_ray; c = dynamo_ray.codec(list[set[int] | str]);"
         "c.decode(c.encode([{1}])); assert not {'numpy', 'pyarrow', 'pydantic'} & set(sys.modules)"

@@ -127,7 +127,7 @@ def test_dataclasses_round_trip(cart: Cart) -> None:
         (bool, False),
     ],
 )
-def test_value_round_trips(kind: Any, value: Any) -> None:
+def test_typed_codec_decodes_the_same_value_that_it_encoded(kind: Any, value: Any) -> None:
     back = round_trip(kind, value)
     assert repr(back) == repr(value) or back == value
 
@@ -198,7 +198,7 @@ def test_value_that_would_not_round_trip_is_refused(kind: Any, value: Any, messa
         codec(kind).encode(value)
 
 
-def test_added_field_gets_its_default() -> None:
+def test_field_missing_from_the_stored_value_is_decoded_as_its_default() -> None:
     assert codec(Item).decode(codec(Twin).encode(Twin("a"))) == Item("a")
 
 
@@ -242,7 +242,7 @@ def test_older_type_preserves_unknown_fields_when_it_rewrites_a_value(
         (Path, "cannot store the type Path;"),
     ],
 )
-def test_unsupported_type_is_refused_at_once(kind: Any, message: str) -> None:
+def test_creating_a_codec_for_an_unsupported_type_fails(kind: Any, message: str) -> None:
     with pytest.raises(BadRequestError, match=message):
         codec(kind)
 

@@ -12,7 +12,7 @@ def test_pauses_double_up_to_the_maximum_and_start_again_after_a_reset() -> None
     assert backoff.next_s() == 1
 
 
-def test_pauses_are_constant_without_a_maximum() -> None:
+def test_backoff_pause_does_not_grow_if_no_maximum_is_given() -> None:
     backoff = Backoff(3)
     assert [backoff.next_s(), backoff.next_s(), backoff.nth_s(9)] == [3, 3, 3]
 

@@ -67,7 +67,7 @@ def test_settings_change_only_within_their_bounds(name, value, expected):
     assert verdict(name, value) == expected
 
 
-def test_lower_r_is_harmless_while_the_quorums_overlap():
+def test_lowering_r_gives_no_warning_if_read_and_write_quorums_still_overlap():
     assert not any(weakenings(Settings(r=3), OLD))
 
 
@@ -104,6 +104,6 @@ def test_timeouts_change_in_steps_that_keep_tombstone_removal_safe(timeout_s, li
         assert running == [wanted]
 
 
-def test_change_that_needs_too_many_rolling_restarts_is_refused():
+def test_setting_change_is_refused_if_it_is_too_large_to_apply_in_a_few_rolling_restarts():
     with pytest.raises(SettingsError, match="stop the cluster"):
         steps([OLD], changed(OLD, {"times": {"timeout_s": 1e9}}))

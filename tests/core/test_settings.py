@@ -32,7 +32,7 @@ def test_default_quorum_is_the_common_one_of_the_dynamo_paper() -> None:
         ({"times": Times(tick_s=-1.0)}, "tick_s"),
     ],
 )
-def test_invalid_setting_is_refused_by_name(given: dict[str, Any], named: str) -> None:
+def test_settings_error_names_the_invalid_setting(given: dict[str, Any], named: str) -> None:
     with pytest.raises(SettingsError, match=named):
         Settings(**given)
 

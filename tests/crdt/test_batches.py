@@ -43,7 +43,7 @@ def delay(monkeypatch, method, seconds):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_a_thousand_changes_of_each_kind_take_a_few_requests(cluster, client):
+async def test_a_thousand_concurrent_crdt_changes_are_batched_into_a_few_requests(cluster, client):
     traced, kinds = recording(client)
     cart, user, flag = traced.shared_set("s"), traced.shared_dict("d"), traced.shared_flag("f")
     for change, read, expected in (
@@ -83,7 +83,7 @@ async def test_each_caller_of_a_batched_change_gets_its_own_result(cluster, clie
 
 
 @on_cluster(value_bytes=2000)
-async def test_bad_item_fails_only_its_caller(cluster, client):
+async def test_invalid_set_item_does_not_fail_the_other_adds_in_its_batch(cluster, client):
     cart = client.shared_set("cart", ttl_s=100)  # every change compacts, and so meets the limit
     await cart.add("a" * 1200)
     found = await outcomes(*map(cart.add, [1, 2, 0.5, "b" * 1200, "c" * 3000, 2**64, 3]))

@@ -50,7 +50,7 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_crdt_item_id_is_not_derived_from_a_put_that_was_applied_twice(written, dot):
+def test_crdt_item_id_comes_from_the_puts_clock_ignoring_deduplication_markers(written, dot):
     assert reserved_dot(written) == dot
 
 
@@ -100,7 +100,7 @@ def test_set_add_is_not_lost_if_the_set_is_compacted_while_it_is_in_progress(cop
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_added_set_item_survives_compaction_even_if_its_id_was_reserved_twice(
+def test_set_item_survives_compaction_even_if_the_put_that_reserved_its_id_was_applied_twice(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -140,7 +140,7 @@ def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies
     assert len(part.seen) == 1
 
 
-def test_ids_reserved_by_unfinished_set_adds_are_kept_until_their_writer_leaves_the_vector_clock(
+def test_compaction_drops_the_ids_of_abandoned_set_adds_only_after_the_clock_drops_their_writer(
     copies,
 ):
     for _ in range(10):
@@ -245,7 +245,7 @@ def test_crdt_metadata_does_not_grow_with_node_restarts_if_the_vector_clock_is_p
     assert copies.shows(0) == {"kept"}
 
 
-def test_known_limitation_removed_item_returns_if_a_call_stalls_until_the_clock_is_pruned(copies):
+def test_known_limitation_call_stalled_past_clock_pruning_resurrects_a_removed_set_item(copies):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))
@@ -258,7 +258,7 @@ def test_known_limitation_removed_item_returns_if_a_call_stalls_until_the_clock_
     assert copies.shows(0) == {"milk"}
 
 
-def test_known_limitation_removed_item_returns_if_a_backup_is_merged_after_the_clock_is_pruned(
+def test_known_limitation_merging_a_backup_after_clock_pruning_resurrects_a_removed_set_item(
     copies,
 ):
     copies.run(copies.set.add("milk"))
@@ -277,7 +277,7 @@ def test_known_limitation_removed_item_returns_if_a_backup_is_merged_after_the_c
 
 
 @pytest.mark.extended
-def test_repeated_additions_with_restarts_keep_the_value_small(copies):
+def test_set_stays_small_if_the_same_items_are_added_repeatedly_across_node_restarts(copies):
     items, most = range(100), 0
     for repeat in range(600):
         node = repeat // 100 % 3

@@ -106,19 +106,19 @@ def test_crdt_state_round_trips_through_its_encoding(rngs):
         assert decode(encode(value)) == value
 
 
-def test_stored_form_is_the_documented_one():
+def test_crdt_is_encoded_in_the_documented_byte_format():
     value = addition(Kind.SET, Dot(b"w", 2), ["a", 7])
     rows = [[b"w", False, [2 * 2**20, 2**20], [2 * 2**20, 1], ["a", 7]]]
     assert encode(value) == b"\x00\xffshared\x00\x01\x01" + msgpack.packb(rows)
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_empty_crdt_is_encoded_with_a_body_but_a_header_alone_also_decodes_as_empty(kind):
+def test_bare_header_decodes_as_an_empty_crdt_although_the_encoder_also_writes_a_body(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 
 
-def test_newer_format_asks_for_an_upgrade():
+def test_decoding_a_crdt_in_a_newer_format_raises_an_error_that_says_to_upgrade():
     payload = bytearray(encode(Value()))
     payload[FORMAT_AT] = 2
     with pytest.raises(WrongTypeError, match="has format 2; upgrade"):

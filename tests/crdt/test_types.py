@@ -179,7 +179,7 @@ def test_subclasses_and_numpy_integers_are_stored_as_plain_items(client, key):
 
 
 @pytest.mark.parametrize("item", [1.5, True, None, ("a", "b"), ["a"], 2**64, "\ud800"], ids=ascii)
-def test_invalid_item_fails_the_whole_call(client, key, item):
+def test_set_update_with_one_invalid_item_raises_and_stores_nothing(client, key, item):
     with pytest.raises(BadRequestError):
         client.shared_set(key).update(["fine", item])
     assert not client.get(key).found
@@ -189,7 +189,7 @@ def test_invalid_item_fails_the_whole_call(client, key, item):
     "fields",
     [{1: 1}, {"a": object()}, {"a": {(1, 2): 3}}, {"a": [{1}]}, {"a": 2**64}, {"a": {1.5}}],
 )
-def test_invalid_field_fails_the_whole_call(client, key, fields):
+def test_dict_update_with_one_invalid_field_raises_and_stores_nothing(client, key, fields):
     with pytest.raises(WrongTypeError):
         client.shared_dict(key).update({"fine": 1} | fields)
     assert not client.get(key).found

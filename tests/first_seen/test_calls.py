@@ -186,7 +186,7 @@ def test_error_for_an_invalid_set_name_or_call_id_names_the_argument(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_calls_that_create_a_set_at_once_share_it(tmp_path):
+def test_first_seen_calls_that_race_to_create_a_deduplication_set_use_the_same_set(tmp_path):
     async def after(pause_s, exact):
         async def slow_put(*arguments, **options):
             await asyncio.sleep(pause_s)
@@ -316,7 +316,7 @@ def test_call_to_coordinators_of_an_earlier_release_asks_for_an_upgrade(tmp_path
 @pytest.mark.parametrize(
     "fields", [("log", 1, bytes(24), b""), (b"", 1, b"", b""), (b"", 1, bytes(24), bytes(17))]
 )
-def test_malformed_request_is_rejected(fields):
+def test_decoder_rejects_a_malformed_first_seen_request(fields):
     with pytest.raises(encoding.BadMessageError, match="first_seen is malformed"):
         encoding.from_fields(AddKeys.KIND, fields)
 
@@ -341,7 +341,7 @@ def test_first_seen_rejects_a_billion_keys_as_too_many_for_one_deduplication_set
         first_seen.digests_of(range(10**9))
 
 
-def test_iterator_and_list_of_the_same_keys_give_the_same_digests():
+def test_first_seen_hashes_keys_alike_whether_they_come_from_an_iterator_or_a_list():
     keys = [*range(100), *(f"{n:0100}" for n in range(100)), *map(str, range(300)), np.int8(1), b""]
     assert first_seen.digests_of(iter(keys)) == first_seen.digests_of(keys)
 
@@ -354,18 +354,18 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_two_failed_calls_with_the_same_arguments_are_resumed_by_one_retry_each():
+def test_each_retry_of_first_seen_resumes_the_oldest_failed_call_with_the_same_arguments():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 
 
-def test_forked_process_does_not_resume_the_call_of_its_parent(monkeypatch):
+def test_forked_process_does_not_resume_a_failed_first_seen_call_of_its_parent(monkeypatch):
     unfinished, _, again = failed_calls(1)
     monkeypatch.setattr(first_seen.runtime, "process_id", lambda: -1)
     assert unfinished.resume(again) == again
 
 
-def test_too_many_failed_calls_without_a_retry_cause_a_warning(monkeypatch):
+def test_first_seen_warns_and_forgets_the_oldest_failed_call_if_too_many_await_retry(monkeypatch):
     monkeypatch.setattr(first_seen, "MAX_UNFINISHED", 2)
     with pytest.warns(RuntimeWarning, match="were not repeated"):
         unfinished, calls, again = failed_calls(3)

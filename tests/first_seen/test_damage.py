@@ -130,7 +130,7 @@ def test_first_seen_returns_only_after_the_stored_checksum_covers_the_new_keys(t
 
 
 @pytest.mark.parametrize("numbers", [(6, 7), (0, 1, 40)])
-def test_gap_in_a_log_of_an_earlier_release_is_reported(tmp_path, numbers):
+def test_first_seen_reports_missing_segments_in_a_log_from_an_earlier_release(tmp_path, numbers):
     async def scenario(cluster, exact):
         await log_of_an_earlier_release(exact, numbers)
         await assert_reported(exact)
@@ -149,7 +149,7 @@ def test_first_seen_adds_a_checksum_to_a_log_written_by_an_earlier_release(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_only_warns_if_a_restore_lost_keys_but_raises_for_later_data_loss(
+def test_first_seen_warns_of_keys_lost_in_a_restore_but_raises_for_keys_lost_afterwards(
     tmp_path, monkeypatch
 ):
     async def scenario(cluster, exact):

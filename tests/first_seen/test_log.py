@@ -63,7 +63,7 @@ def ask(machine, stored, who, keys):
     return list(answer.flags) if isinstance(answer, KeysAdded) else answer
 
 
-def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
+def test_index_of_seen_keys_behaves_like_a_dict_and_keeps_its_hash_buckets_small():
     index, model, rng = KeyIndex(), {}, random.Random(1)
     for call in range(300):
         keys = rng.sample(range(20_000), rng.choice((1, 7, 200)))
@@ -222,7 +222,7 @@ def test_request_to_add_keys_gets_a_busy_reply_if_the_queue_is_full():
     assert not any(refused[:-1]) and refused[-1] == [Reply(log.MAX_WAITING, log.BUSY)]
 
 
-def test_cache_drops_idle_sets_and_the_oldest_when_memory_is_short(monkeypatch):
+def test_cache_evicts_deduplication_sets_after_long_disuse_or_when_it_is_too_big(monkeypatch):
     logs = cache.LogCache(2**20)
     idle, busy, used = (logs.use((name, 1), 0) for name in (b"idle", b"busy", b"used"))
     busy.on_add_keys("a", entry(b"a", [1]), 10**9)
@@ -239,7 +239,7 @@ def test_cache_drops_idle_sets_and_the_oldest_when_memory_is_short(monkeypatch):
     assert logs.size == 2 * cache.LOG_BYTES and logs.use((b"idle", 1), cache.IDLE_S) is latest
 
 
-def test_stored_format_is_unchanged():
+def test_log_segments_keep_their_byte_format_and_key_names_across_releases():
     segment = bytes.fromhex(
         "01a0481c007e0e4cd00000000000000000000000000000000000000002"
         "cea3878a334b240469d159ff840b64344129e2a8044a57ce7635fd6023661cd6"

@@ -110,7 +110,7 @@ def await_output(capfd, text):
         shown += "".join(capfd.readouterr())
 
 
-def test_call_from_a_subprocess_of_a_task_sends_a_warning_to_the_driver(cluster, capfd):
+def test_first_seen_in_a_subprocess_of_a_ray_task_sends_a_warning_to_the_driver(cluster, capfd):
     @ray.remote(num_cpus=0)
     def work():
         program = "import dynamo_ray.first_seen.client as f; f.prepare_call([], 'name', None)"

@@ -44,7 +44,7 @@ def caller_in(monkeypatch):
         yield caller
 
 
-def test_rerun_of_a_task_is_detected_by_attempt_number_or_worker_within_one_ray_session(
+def test_task_counts_as_a_rerun_if_its_attempt_or_worker_changed_within_the_same_ray_session(
     caller_in,
 ):
     first = caller_in()
@@ -73,7 +73,7 @@ def test_deduplication_without_a_call_id_warns_where_task_retries_are_undetectab
     assert [reason in text for text in caller_in.pushed] == [True], "the driver is told once"
 
 
-def test_call_warns_in_a_subprocess_of_a_task_but_not_in_a_submitted_job(monkeypatch):
+def test_first_seen_warns_in_a_subprocess_of_a_ray_task_but_not_in_a_submitted_job(monkeypatch):
     monkeypatch.delitem(sys.modules, "ray", raising=False)
     monkeypatch.setenv("RAY_RAYLET_PID", "1")
     monkeypatch.setattr(subprocesses, "call", told := Mock(side_effect=TimeoutError))

@@ -175,7 +175,7 @@ def test_program_with_the_auth_token_can_join_ray_at_its_advertised_or_loopback_
 @SLOWLY
 @pytest.mark.ray
 @NEEDS_TOKENS
-def test_reason_for_failed_join_is_reported(launched: dict[str, Any], tmp_path: Path) -> None:
+def test_failure_to_join_ray_says_why(launched: dict[str, Any], tmp_path: Path) -> None:
     wrong = tmp_path / "wrong"
     wrong.write_text("0" * 64)
     right = with_token(launched["token_path"])

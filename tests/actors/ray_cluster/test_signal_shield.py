@@ -11,7 +11,9 @@ import pytest
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 
 
-def test_interrupt_is_raised_only_after_work_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_shielded_from_signals_finishes_before_keyboard_interrupt_is_raised(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     steps: list[str] = []
 
     def work() -> None:
@@ -32,7 +34,7 @@ def test_interrupt_is_raised_only_after_work_has_ended(monkeypatch: pytest.Monke
     assert steps == ["interrupted", "ended"]
 
 
-def test_result_and_error_of_uninterrupted_work_are_passed_on() -> None:
+def test_call_shielded_from_signals_returns_its_result_or_raises_its_error() -> None:
     assert uninterrupted(max, 1, 2) == 2
     with pytest.raises(ZeroDivisionError):
         uninterrupted(lambda: 1 // 0)

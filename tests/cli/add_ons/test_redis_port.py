@@ -98,7 +98,7 @@ def test_start_checks_the_port_before_it_launches_ray(dr: Command, fake: FakeRay
 
 
 @pytest.mark.usefixtures("fake", "alive")
-def test_start_sets_the_port_of_a_running_cluster(dr: Command, handle: Settable) -> None:
+def test_start_command_sets_redis_port_of_a_running_cluster(dr: Command, handle: Settable) -> None:
     assert dr("start", "carts").code == 0 and dr("start", "carts").code == 8
     assert dr("start", "carts", "--redis-port", "7000").code == 0 and handle.port == 7000
     assert dr("start", "carts", "--exist-ok").code == 0 and handle.port == 7000

@@ -242,7 +242,7 @@ def test_put_and_delete_proceed_if_the_read_that_checks_for_a_crdt_fails(
     assert (client.get(key + "cart").values, client.get(key + "user").values) == ((b"v",), ())
 
 
-def test_load_and_delete_by_prefix_replace_crdts_without_force(dr, client, key):
+def test_crdts_need_no_force_option_to_be_overwritten_by_load_or_deleted_by_prefix(dr, client, key):
     fill(client, key)
     row = json.dumps({"key": key + "cart", "value": "v"}).encode()
     assert dr("load", "-", "--value", "value", stdin=row).code == 0

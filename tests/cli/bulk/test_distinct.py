@@ -23,7 +23,7 @@ def test_repeated_keys_are_counted(monkeypatch: pytest.MonkeyPatch, bytes_in_mem
     assert DuplicateCounter().repeated() == 0
 
 
-def test_full_disk_makes_count_unknown_instead_of_failing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_count_is_unknown_if_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     class Full(SpooledTemporaryFile[bytes]):
         def write(self, data: Any) -> int:
             raise OSError(28, "No space left on device")

@@ -187,7 +187,7 @@ def test_unloadable_files_are_listed_and_others_are_loaded(tmp_path: Path) -> No
     assert refused["pipe"] == "not a regular file" and "51 bytes" in refused["large"]
 
 
-def test_a_file_that_cannot_be_read_is_listed(
+def test_unreadable_file_is_reported_and_the_rest_of_its_folder_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The permission error is faked, because the tests may run as root."""
@@ -343,7 +343,7 @@ def test_csv_rows_with_wrong_column_count_are_refused(tmp_path: Path) -> None:
     assert set(refused) == {"line 2", "line 3", "line 5"}
 
 
-def test_unclosed_quote_is_refused_at_size_limit(tmp_path: Path) -> None:
+def test_csv_cell_with_an_unclosed_quote_is_refused_once_it_gets_too_long(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text('key,v\na,1\nb,"' + "x\n" * 10_000)
     items, refused = read(file, None, "v")
@@ -593,7 +593,7 @@ def test_stray_carriage_return_is_refused_with_advice(tmp_path: Path) -> None:
     assert items == {b"c": b"3"} and "tr '\\r' '\\n'" in refused["line 2"]
 
 
-def test_unpaired_surrogate_is_refused(tmp_path: Path) -> None:
+def test_json_row_with_an_unpaired_unicode_surrogate_is_refused(tmp_path: Path) -> None:
     """A lone surrogate in JSON is refused, even one that looks like an escaped non-UTF-8 byte."""
     file = ndjson(
         tmp_path,
@@ -901,7 +901,7 @@ def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
         ({"key": None, "n": 1}, "has no value in the column 'key'; add one"),
     ],
 )
-def test_object_without_key_is_refused_with_advice(
+def test_json_object_with_no_top_level_key_field_is_refused_with_advice_on_loading_it(
     tmp_path: Path, document: object, advice: str
 ) -> None:
     file = tmp_path / "rows.json"

@@ -95,7 +95,7 @@ def test_start_prints_data_recovery_progress(dr: Command, fake: FakeRay) -> None
     assert log.handlers == [] and log.propagate, "the logger must be restored"
 
 
-def test_start_as_json_has_no_token(dr: Command, fake: FakeRay) -> None:
+def test_json_output_of_start_omits_the_auth_token(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts", "--json")
     assert done.json["addresses"] == ["127.0.0.1:7400"]
     assert "SECRET" not in done.out.decode()

@@ -156,7 +156,7 @@ def test_add_warns_that_an_ordinary_key_of_the_same_name_is_unchanged(dr: Comman
         ("No such option: --foo", ("add", "--foo", "k", "-2")),
     ],
 )
-def test_option_not_valid_for_key_type_exits_2(
+def test_invalid_arguments_for_linearizable_keys_exit_2_and_are_named_in_the_error(
     dr: Command, named: str, arguments: tuple[str, ...]
 ) -> None:
     refused = dr(*arguments)

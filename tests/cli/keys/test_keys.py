@@ -48,7 +48,7 @@ def test_a_deleted_key_is_not_found(dr: Command) -> None:
     assert dr("get", "gone").code == 3
 
 
-def test_delete_reports_key_that_held_nothing(dr: Command) -> None:
+def test_delete_of_an_absent_key_succeeds_and_says_that_it_had_no_value(dr: Command) -> None:
     dr("put", "there", "v")
     for options in ((), ("--exact",)):
         nothing = dr("delete", "never-there", *options)

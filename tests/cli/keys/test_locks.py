@@ -78,7 +78,7 @@ def test_command_runs_under_lock_and_its_exit_code_is_returned(
     assert dr("get", "l-one", "--exact").code == 3
 
 
-def test_waiting_lock_command_runs_after_release(
+def test_lock_with_the_wait_option_runs_its_command_once_the_holder_releases_the_lock(
     dr: Command, carts: Threaded, begin: Begin, tmp_path: Path
 ) -> None:
     began = tmp_path / "began"
@@ -114,7 +114,7 @@ def test_sigterm_ends_command_and_releases_lock(
     assert dr("get", "l-term", "--exact").code == 3
 
 
-def test_locked_command_runs_in_terminal_foreground(
+def test_command_run_under_a_lock_gets_terminal_input_and_ctrl_c(
     dr: Command, carts: Threaded, tmp_path: Path
 ) -> None:
     """The command can read from the terminal, and Ctrl-C stops it."""

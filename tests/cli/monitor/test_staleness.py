@@ -19,6 +19,6 @@ def test_staleness_prints_table_and_summary(dr: Command) -> None:
     assert max(map(len, [heads, *rows[: rows.index("")]])) <= 80
 
 
-def test_staleness_json_has_probes_and_table(dr: Command) -> None:
+def test_json_output_of_staleness_has_the_probe_count_and_the_predictions(dr: Command) -> None:
     result = dr("staleness", "--for", "0.1", "--json").json
     assert result["probes"] > 0 and {"age_ms", "predicted", "missed"} <= result["table"][0].keys()

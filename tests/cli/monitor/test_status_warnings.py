@@ -80,7 +80,7 @@ def test_status_warns_before_memory_runs_out(capsys: pytest.CaptureFixture[str])
     assert "at this growth it lasts 83 h" in text and "n2 has" not in text
 
 
-def test_status_names_members_without_fast_path(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_warns_of_members_without_native_code(capsys: pytest.CaptureFixture[str]) -> None:
     lanes = ["native", "Python", "", "Python"]
     text = shown(capsys, *(node_with(i, lane=lane) for i, lane in enumerate(lanes)))
     assert "HEALTHY" in text and "! without the fast path, slower: n1, n3 (`dyn" in text

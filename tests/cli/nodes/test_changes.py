@@ -189,7 +189,7 @@ def test_invalid_node_change_exits_2(
 
 
 @pytest.mark.extended
-def test_change_leaving_fewer_nodes_than_replicas_exits_2(
+def test_drain_or_remove_exits_2_if_it_would_leave_fewer_nodes_than_replicas(
     dr: Command, tmp_path: Path, fake: FakeCluster
 ) -> None:
     from tests.cli.conftest import known_as

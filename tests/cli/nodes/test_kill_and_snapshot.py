@@ -62,7 +62,7 @@ WRITTEN = {"generation": 1, "records": 1200, "bytes": 250_000, "seconds": 0.41}
 FAILED = {"problem": "the disk is full"}
 
 
-def test_node_snapshot_requests_and_reports_snapshots(dr: Command, fake: FakeRay) -> None:
+def test_snapshot_command_prints_the_result_of_each_node(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     fake.taken = {"n2": WRITTEN, "n1": WRITTEN}
     done = dr("node", "snapshot")

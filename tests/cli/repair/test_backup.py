@@ -161,7 +161,7 @@ def test_restore_lists_the_keys_matching_a_prefix_and_warns_if_the_backup_is_par
     assert [dr("get", "--exact", key).out for key in (one, other)] == [b"good", b"oops"]
 
 
-def test_ctrl_c_cancels_a_restore_from_python() -> None:
+def test_ctrl_c_cancels_a_restore_that_was_started_through_the_python_api() -> None:
     cancelled = []
 
     async def work() -> None:

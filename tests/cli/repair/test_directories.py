@@ -310,7 +310,9 @@ def test_missing_identity_file_of_the_paxos_folder_is_reported_and_repair_is_ref
     assert refused.code == 8 and "restart the node" in refused.err
 
 
-def test_directory_in_use_is_refused_except_by_inspect(dr: Command, cluster: Path) -> None:
+def test_data_directory_in_use_can_be_inspected_but_not_verified_or_repaired(
+    dr: Command, cluster: Path
+) -> None:
     flip(partition_file(cluster / "n1"))
     store = _opened(cluster / "n1")
     for command in ("verify", "repair"):

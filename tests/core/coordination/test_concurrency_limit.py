@@ -93,7 +93,7 @@ def test_moving_average_of_response_times_converges_to_the_recent_response_time(
 
 
 @pytest.mark.parametrize("took_s", [0.0, 0.001, 5.0])
-def test_sequential_requests_do_not_change_the_limit(took_s: float) -> None:
+def test_requests_sent_one_at_a_time_do_not_change_the_concurrency_limit(took_s: float) -> None:
     depth = ConcurrencyLimit()
     for _ in range(1000):
         depth.begin(GROUP)

@@ -202,7 +202,7 @@ def test_coordinator_sends_no_copies_or_read_repairs_for_requests_that_expired_l
     assert reply(at, mint, MINTED, now=10_000.0) == []
 
 
-def test_hinted_write_sent_late_does_not_outlast_the_replication_deadline_of_its_put() -> None:
+def test_timeout_of_a_hinted_write_is_capped_by_the_puts_replication_deadline() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -245,7 +245,7 @@ def test_copies_go_to_fallback_replicas_if_owners_became_suspected() -> None:
     assert {copy.message.hint_for for copy in copies} == gone
 
 
-def test_put_without_fallback_replicas_is_replicated_once_owners_are_no_longer_suspected() -> None:
+def test_put_replicates_to_suspected_owners_once_they_recover_if_there_is_no_fallback() -> None:
     """Both other owners are suspected briefly, as happens on a busy machine."""
     owners = frozenset(OWNERS)
     ring = claim([member for member in ROUTING.ring.members if member.node in owners], 16)
@@ -674,14 +674,14 @@ def strict_put_with_a_suspected_owner() -> tuple[Coordinator, ToNode, ToNode]:
     return at, owner, stand_in
 
 
-def test_strict_put_sends_a_suspected_owners_copy_to_a_fallback_replica() -> None:
+def test_strict_quorum_put_still_sends_a_hinted_write_for_an_owner_suspected_to_be_down() -> None:
     at, owner, _ = strict_put_with_a_suspected_owner()
     (done,) = to_client(reply(at, owner, Merged()))
     assert not done.failures and at.in_flight == 0
 
 
 @pytest.mark.parametrize("fault", ["lost", "suspected", "overloaded"])
-def test_strict_put_tries_a_suspected_owner_once_it_is_needed(fault: str) -> None:
+def test_strict_quorum_put_tries_a_suspected_owner_if_another_owner_fails(fault: str) -> None:
     at, owner, _ = strict_put_with_a_suspected_owner()
     if fault == "lost":
         out = at.on_failure(owner.call, True, 0.2, WALL)

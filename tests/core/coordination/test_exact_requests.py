@@ -116,7 +116,7 @@ def test_linearizable_write_succeeds_at_once_if_a_suspected_owner_reports_succes
     assert at.reply(2, REFUSED) == []
 
 
-def test_conditional_write_that_fails_on_its_retry_is_reported_at_once() -> None:
+def test_unmet_write_condition_is_returned_at_once_if_the_retry_itself_reports_it() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)

@@ -43,7 +43,7 @@ def operation(before: Ring, *reached: bytes) -> Operation:
     return made
 
 
-def test_new_owner_that_already_has_a_copy_is_not_counted_twice() -> None:
+def test_write_is_not_rerouted_to_a_new_owner_that_already_got_it_as_a_fallback_replica() -> None:
     """D stood in for A and now owns B's slot, so B's copy is neither sent to D nor kept for D."""
     before, now = ring(A, B, A, B), ring(A, D, A, D)
     for send in (Send(B, merge_for()), Send(C, merge_for(B))):

@@ -93,7 +93,7 @@ def test_put_skips_a_suspected_owner_and_sends_its_copy_to_a_fallback_replica() 
     assert put.on_minted(B, MINTED) == [Send(D, hinted(MERGE, A)), Send(C, MERGE)]
 
 
-def test_refused_initial_write_goes_to_the_next_owner_with_the_same_put_id() -> None:
+def test_put_refused_by_the_first_owner_goes_to_the_next_with_the_same_put_id() -> None:
     put = new_put()
     put.start()
     assert put.on_refused(A, Code.NOT_READY) == [Send(B, MINT)]
@@ -326,7 +326,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_put_outcome_stays_unknown_after_a_failed_retry_unless_its_context_is_invalid(
+def test_refused_retry_of_a_put_reports_an_unknown_outcome_except_for_an_invalid_context(
     code: Code, end: Code
 ) -> None:
     put = new_put()
@@ -364,7 +364,7 @@ def test_put_waits_for_a_silent_owner_if_no_fallback_replica_is_left() -> None:
     assert put.on_merged(C) == [OK]
 
 
-def test_put_stops_waiting_for_a_silent_owner_on_lost_connection() -> None:
+def test_put_stops_waiting_for_a_suspected_owner_once_the_connection_to_it_is_lost() -> None:
     put = new_put(spares=())
     put.start()
     put.on_minted(A, MINTED)
@@ -474,7 +474,7 @@ def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
-def test_fallback_replica_can_cover_a_second_failed_owner_once_the_first_acks_after_all(
+def test_fallback_replica_is_reused_for_another_owner_once_the_owner_it_stood_in_for_acks(
     event: Any,
 ) -> None:
     put = new_put(w=3, spares=(D,))

@@ -59,7 +59,7 @@ def test_paxos_is_used_for_all_writes_and_for_gets_without_a_healthy_majority() 
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
 
 
-def test_get_in_a_batch_with_a_write_goes_to_a_proposer() -> None:
+def test_batch_that_mixes_a_get_and_a_put_uses_paxos_instead_of_a_quorum_read() -> None:
     both = replace(put_of(KEY, KEY), kinds=[Kind.GET, Kind.PUT])
     assert [type(one.message) for one in begin(both)[1]] == [Operate]
 

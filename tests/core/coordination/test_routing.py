@@ -36,7 +36,7 @@ def test_preference_list_is_split_into_owners_and_fallback_replicas() -> None:
         assert found.suspected == {A}
 
 
-def test_suspected_nodes_stay_owners_but_are_not_healthy() -> None:
+def test_routing_keeps_suspected_nodes_as_owners_but_omits_them_from_its_healthy_lists() -> None:
     assert suspecting(A, D).owners == (A, B, C)
     assert suspecting(A, D).healthy_owners == (B, C)
     assert tuple(suspecting(A, D).healthy_spares) == (E, F)

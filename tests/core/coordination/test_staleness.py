@@ -43,7 +43,7 @@ PROBES = st.lists(st.builds(probe, st.permutations(NODES), TOOK), min_size=1, ma
 
 @pytest.mark.extended
 @given(PROBES, KNOWN)
-def test_predicted_staleness_falls_with_r_w_and_age(
+def test_predicted_staleness_falls_with_larger_quorums_and_with_time_since_the_write(
     probes: list[Probe], known: dict[str, Lag]
 ) -> None:
     """The predicted staleness is also zero whenever R + W > N."""

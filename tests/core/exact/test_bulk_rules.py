@@ -564,6 +564,6 @@ def test_disabling_any_rule_of_multi_key_paxos_rounds_makes_its_scenario_fail(
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 5])
-def test_paxos_write_takes_one_round_trip_unless_the_key_is_new_and_n_exceeds_3(n: int) -> None:
+def test_paxos_write_takes_one_round_trip_except_to_a_new_key_on_over_3_replicas(n: int) -> None:
     stage = BulkStage(n)
     assert [takes_one_round_trip(stage) for _ in range(3)] == [n <= 3, True, True]

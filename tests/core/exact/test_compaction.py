@@ -229,7 +229,7 @@ def test_compaction_ballot_differs_from_ballots_that_its_node_used_before_a_rest
     assert len({stage.get(by) for by in (2, 0, 2, 0)}) == 1 and stage.judged() == ""
 
 
-def test_tombstones_are_compacted_without_an_owner_whose_disk_fails(stage) -> None:
+def test_other_owners_still_compact_tombstones_if_the_disk_of_one_owner_fails(stage) -> None:
     write(stage, b"other", Kind.PUT, b"value")
     stage.nodes[2].is_disk_bad = True
     stage.do(0, Kind.DELETE)

@@ -152,7 +152,7 @@ def test_retried_operation_returns_its_first_result_and_is_not_applied_again() -
     assert apply(more, add(1, b"5")._replace(again=True)) == (more, first)
 
 
-def test_put_whose_condition_failed_fails_on_retry_even_if_the_condition_now_holds() -> None:
+def test_refused_conditional_put_is_refused_on_retry_even_if_its_condition_now_holds() -> None:
     late = put(5, b"new", 0, again=True)
     refused, answer = apply(HELD, late)
     assert answer == Result(Outcome.REFUSED, 1, b"old")

@@ -78,7 +78,7 @@ def test_proposer_does_not_adopt_a_corrupt_value_from_an_acceptors_reply(kept) -
 
 
 @pytest.mark.parametrize("kind", [Voted, Ballots, SetCutoff])
-def test_corrupt_garbage_collection_watermark_in_a_paxos_message_is_not_stored(
+def test_corrupt_metadata_about_garbage_collected_keys_in_a_paxos_message_is_not_stored(
     kind, monkeypatch
 ) -> None:
     watermark = bytes(16) + b"junk"  # an id and half of a version number

@@ -13,7 +13,7 @@ def add(id_: bytes, settled_ms: int) -> ExactOperation:
     return ExactOperation(Kind.ADD, ONE, None, 0, id_, settled_ms)
 
 
-def test_single_client_leaves_only_one_remembered_operation_id() -> None:
+def test_register_keeps_only_one_id_for_deduplication_if_one_client_writes_sequentially() -> None:
     clock, content = IdGenerator(b"11111"), Content()
     for ms in range(100):
         ids = clock.begin(ms, 1)

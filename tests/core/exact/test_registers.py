@@ -104,7 +104,7 @@ def test_paxos_metadata_of_a_partition_is_read_as_it_was_written(
     assert decode_meta(meta.to_bytes()) == meta
 
 
-def test_merge_of_two_garbage_collection_watermarks_takes_the_maximum_of_each_field() -> None:
+def test_merging_metadata_of_garbage_collected_keys_keeps_the_maximum_of_each_field() -> None:
     one, other = Watermark(b"b", b"1" * 16, 7), Watermark(b"a", b"2" * 16, 5)
     assert one.merged(other) == other.merged(one) == Watermark(b"b", b"2" * 16, 7)
     assert decode_watermark(b"") == Watermark()
@@ -221,7 +221,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_acceptor_refuses_old_ballots_once_a_peer_that_lost_its_state_takes_a_new_id() -> None:
+def test_acceptor_refuses_ballots_issued_before_a_peer_changed_its_acceptor_id() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))
@@ -275,7 +275,7 @@ def test_garbage_collecting_a_key_delays_replies_about_that_key_only():
     assert not must_wait(registers, META_KEY)
 
 
-def test_garbage_collection_does_not_reveal_an_earlier_unsynced_change_of_metadata():
+def test_reply_with_changed_metadata_still_waits_for_fsync_after_a_key_is_garbage_collected():
     registers = Registers([{b"removed": b"tombstone"}])
     registers.put([(0, META_KEY, b"higher reserved ballot")])
     record = registers.remove([(0, b"removed", None)], WATERMARK)
@@ -285,7 +285,7 @@ def test_garbage_collection_does_not_reveal_an_earlier_unsynced_change_of_metada
     assert not must_wait(registers, META_KEY)
 
 
-def test_reply_about_a_key_that_changed_twice_waits_for_the_second_fsync():
+def test_acceptor_reply_waits_until_the_latest_change_of_its_key_is_fsynced():
     registers = Registers([{}])
     first = registers.put([(0, b"once", b"1"), (0, b"twice", b"1"), (0, META_KEY, b"1")])
     registers.put([(0, b"twice", b"2"), (0, META_KEY, b"2")])

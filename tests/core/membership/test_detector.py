@@ -89,7 +89,7 @@ def test_node_that_is_not_monitored_is_never_suspected() -> None:
     assert detector.suspected == frozenset()
 
 
-def test_removed_node_is_forgotten_and_new_node_gets_full_timeout() -> None:
+def test_detector_forgets_a_removed_node_and_starts_a_fresh_timeout_for_a_new_node() -> None:
     detector = watching(A)
     detector.on_down(A, 0.1)
     detector.watch([B], 50.0)

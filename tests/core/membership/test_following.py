@@ -187,7 +187,7 @@ def test_second_replacement_waits_until_the_first_is_complete(report):
     assert len(model.placement.view.removals) == 2
 
 
-def test_no_node_is_replaced_automatically_while_w_machines_are_down():
+def test_no_node_is_replaced_automatically_if_the_down_machines_could_form_a_write_quorum():
     model = Model(9, partitions=3)
     model.lose_owner(0)
     model.lose_owner(3)
@@ -270,7 +270,7 @@ def test_full_disk_holds_back_only_the_transfers_of_its_own_node():
     assert "n4" not in model.nodes
 
 
-def test_drain_does_not_wait_for_the_transfers_of_other_partitions():
+def test_drain_starts_moving_partitions_while_unrelated_transfers_are_still_running():
     model = Model(6)
     model.moves = False
     model.add("m7")
@@ -451,7 +451,7 @@ def test_temporary_replacement_node_is_cleaned_up_even_if_the_leader_restarts_mi
     assert model.nodes == "n1 n2 n3"
 
 
-def test_restarted_leader_finishes_adding_a_node_and_advises_how_to_undrain_another():
+def test_restarted_leader_finishes_adding_a_node_and_says_how_to_undo_an_abandoned_drain():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

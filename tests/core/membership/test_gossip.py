@@ -74,7 +74,9 @@ def test_digests_of_a_decoded_view_equal_those_of_the_original() -> None:
 
 @pytest.mark.extended
 @given(views, views)
-def test_difference_of_two_views_has_all_missing_entries(knows: View, other: View) -> None:
+def test_merging_the_entries_that_a_view_lacks_equals_merging_the_whole_other_view(
+    knows: View, other: View
+) -> None:
     assert merge_views(knows, missing_entries(knows, other)) == merge_views(knows, other)
     assert missing_entries(knows, knows) == View()
 
@@ -90,7 +92,7 @@ def test_difference_of_two_views_has_all_missing_entries(knows: View, other: Vie
     ],
     ids=["slot", "wish", "end", "run", "weight"],
 )
-def test_single_change_transfers_few_buckets_and_not_the_whole_view(change: View) -> None:
+def test_gossip_sends_a_small_part_of_the_view_if_only_one_entry_differs(change: View) -> None:
     for knows, other in ((MANY, merge_views(MANY, change)), (merge_views(MANY, change), MANY)):
         one, another = Talker(knows), Talker(other)
         known, news = one.exchange(another)

@@ -137,10 +137,10 @@ def test_client_picks_a_coordinator_by_the_power_of_two_choices(count: int) -> N
         assert loads[one] < loads[other]
 
 
-def test_busiest_coordinator_is_never_tried_first() -> None:
+def test_client_never_tries_the_busiest_coordinator_first() -> None:
     turns = range(100)
     assert all(try_order([0, 0, 9, 0], turn)[0] != 2 for turn in turns)
 
 
-def test_pool_size_is_half_the_node_count_within_bounds() -> None:
+def test_coordinator_count_is_half_the_node_count_but_at_least_two() -> None:
     assert [pool_size(nodes) for nodes in (1, 3, 5, 16, 32, 1000)] == [2, 2, 2, 8, 16, 500]

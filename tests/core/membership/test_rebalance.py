@@ -117,7 +117,7 @@ def machines(count: int, zones: str) -> list[Member]:
         ("a", (6, 12, 24, 48), 120),
     ],
 )
-def test_growing_a_ring_keeps_preference_lists_few_and_their_first_nodes_balanced(
+def test_growing_ring_keeps_few_distinct_preference_lists_and_spreads_first_owners_evenly(
     zones: str, sizes: Sequence[int], most_lists: int
 ) -> None:
     ring = claim(machines(3, zones), 1024)

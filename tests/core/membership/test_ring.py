@@ -210,7 +210,7 @@ print(ring.epoch.hex(), [ring.preference(p)[-1].hex() for p in range(0, 256, 50)
 """
 
 
-def test_every_process_finds_the_same_ring() -> None:
+def test_processes_with_different_hash_seeds_compute_the_same_ring() -> None:
     """The two processes use different hash seeds, which changes the iteration order of sets."""
     root = str(Path(__file__).parents[3])
     printed = [
@@ -409,7 +409,7 @@ def test_newly_added_third_zone_gets_a_replica_of_every_partition() -> None:
 @pytest.mark.extended
 @given(clusters(), clusters(), st.integers(0, 5))
 @costly
-def test_any_change_keeps_owners_distinct_and_spread(
+def test_replicas_stay_on_distinct_nodes_and_spread_over_zones_after_joins_and_leaves(
     cluster: list[Member], others: list[Member], leaving: int
 ) -> None:
     before = claim(cluster, 64, 3)
@@ -419,7 +419,7 @@ def test_any_change_keeps_owners_distinct_and_spread(
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_any_change_leaves_each_node_within_one_replica_of_its_share(seed: int) -> None:
+def test_each_node_is_within_one_replica_of_its_share_after_joins_and_leaves(seed: int) -> None:
     """Uses fixed seeds, not Hypothesis, because some zone layouts allow no perfect balance."""
     rng = random.Random(seed)
     zones, weights = rng.choice([1, 1, 2, 3, 4]), rng.choice([[1], [1, 1, 1, 2, 0.5, 3.7]])

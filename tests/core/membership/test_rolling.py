@@ -65,7 +65,7 @@ def test_problem_of_any_node_blocks_a_rolling_restart(told: dict[str, Any], word
     assert list(restart_blockers({"n1": UP, "n2": {**UP, **told}}, 0)) == [words]
 
 
-def test_node_that_is_down_is_reported_only_once() -> None:
+def test_down_node_is_listed_once_as_blocking_a_restart_even_if_peers_also_suspect_it() -> None:
     deaf = {**UP, "suspected": {"n2": 1.0}}
     assert list(restart_blockers({"n1": deaf, "n2": {"state": "down"}}, 0)) == ["n2 is down"]
 

@@ -67,7 +67,7 @@ def test_coordinator_is_not_in_the_ring() -> None:
     assert knowing(View().with_records([record("e", role=COORDINATOR_ROLE)])).ring is RING
 
 
-def test_pending_transfer_request_does_not_create_a_new_ring_object() -> None:
+def test_ring_stays_the_same_object_while_a_transfer_is_only_requested() -> None:
     """A new ring object could be mistaken for a ring change."""
     slot = slot_of(A)
     requested = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", B)}))

@@ -182,7 +182,7 @@ def test_unknown_message_number_is_refused(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_too_many_fields_are_refused(message: Any) -> None:
+def test_decoder_refuses_a_message_with_too_many_fields(message: Any) -> None:
     with pytest.raises(BadMessageError):
         from_fields(message.KIND, [*to_fields(message), *9 * [0]])
 

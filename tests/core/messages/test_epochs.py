@@ -79,18 +79,18 @@ def test_request_based_on_another_ring_is_accepted_if_its_partitions_have_the_sa
 
 
 @pytest.mark.parametrize("message", ABOUT_1, ids=lambda m: type(m).__name__)
-def test_request_is_refused_if_partition_owners_differ(message: Any) -> None:
+def test_request_is_refused_if_sender_and_receiver_disagree_on_the_owners(message: Any) -> None:
     assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
     assert check_epoch(MOVED, ALL, NONE, message, epoch_for(RING, message)) == OTHER_EPOCH
 
 
-def test_batch_is_refused_if_owners_of_any_partition_differ() -> None:
+def test_batch_is_refused_if_sender_and_receiver_disagree_on_the_owners_of_any_key() -> None:
     epoch = RING.epoch_of(0)
     assert check_epoch(RING, ALL, NONE, fetch(0, 1, 0), epoch) is None
     assert check_epoch(MOVED, ALL, NONE, fetch(0, 1, 0), epoch) == OTHER_EPOCH
 
 
-def test_request_is_refused_if_owners_are_in_another_order() -> None:
+def test_request_is_refused_if_sender_and_receiver_order_the_owners_differently() -> None:
     """The order matters because the first owner mints."""
     one, other = Ring(1, 2, MEMBERS, (A, B)), Ring(1, 2, MEMBERS, (B, A))
     assert check_epoch(one, ALL, NONE, mint(0), epoch_for(other, mint(0))) == OTHER_EPOCH

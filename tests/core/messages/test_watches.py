@@ -176,7 +176,7 @@ def test_retries_are_rate_limited_if_reads_of_many_watched_keys_fail(monkeypatch
     assert 20 * 50 <= sum(now > 40 for now in reads) <= 20 * 200
 
 
-def test_cancelled_waits_leave_nothing_behind_even_if_no_poll_is_answered():
+def test_cancelling_a_wait_frees_the_state_of_its_key_even_if_no_long_poll_is_answered():
     waits, _ = watching(b"kept")
     for number in range(5000):
         key = b"%d" % number
@@ -186,7 +186,7 @@ def test_cancelled_waits_leave_nothing_behind_even_if_no_poll_is_answered():
     assert list(waits._keys) == [b"kept"] and waits.reads_at == waits.polls_at == inf
 
 
-def test_rescheduling_deadlines_repeatedly_takes_no_more_memory():
+def test_deadline_heap_stays_small_if_one_deadline_is_rescheduled_many_times():
     deadlines = Deadlines()
     deadlines.set("first", 1)
     for due in range(10_000):

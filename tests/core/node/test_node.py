@@ -76,7 +76,7 @@ def test_expired_request_is_refused_and_changes_nothing(message: Any) -> None:
 
 
 @pytest.mark.parametrize("expires_ms", [0, NOW + 12_001])
-def test_write_without_a_plausible_deadline_is_refused(expires_ms: int) -> None:
+def test_put_is_refused_if_its_deadline_is_missing_or_too_far_ahead(expires_ms: int) -> None:
     at = node()
     assert code_of(ask(at, mint(b"k", b"v"), expires_ms)) == Code.EXPIRED
     assert at.replica.maps == [{}, {}]
@@ -159,7 +159,7 @@ def test_fast_path_write_has_the_same_result_whether_it_is_logged_at_once_or_que
 
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
-def test_fast_path_delays_read_replies_until_earlier_writes_are_logged(
+def test_read_served_by_native_code_is_answered_only_after_earlier_writes_are_logged(
     durability: str,
 ) -> None:
     at = node(durability)
@@ -297,7 +297,7 @@ def test_answers_leave_in_the_order_of_the_requests() -> None:
 # Log failures.
 
 
-def test_failed_append_refuses_its_request_and_later_requests() -> None:
+def test_node_refuses_a_write_whose_log_append_failed_and_the_requests_queued_behind_it() -> None:
     at = node()
     at.on_request(1, mint(b"k", b"v", put_id=b"1"), LATER, NOW, WALL)
     at.on_request(2, mint(b"k", b"w", put_id=b"2"), LATER, NOW, WALL)

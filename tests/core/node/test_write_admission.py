@@ -69,7 +69,7 @@ def test_full_node_refuses_new_data_and_reports_its_memory_usage_and_limit() -> 
     assert b"new" not in at.replica.maps[OWNED]
 
 
-def test_reads_and_puts_that_need_no_memory_work_at_full_memory() -> None:
+def test_node_out_of_memory_still_serves_reads_deletes_and_puts_that_add_no_bytes() -> None:
     at = holding(9.0)
     assert isinstance(settled(at, ask(at, Fetch([b"held"], [OWNED]))), Fetched)
     for key, value in ((b"held", LONG), (b"held", b"short"), (b"held", None), (b"none", None)):
@@ -105,7 +105,7 @@ def test_full_node_accepts_replication_up_to_a_higher_memory_limit() -> None:
         assert isinstance(settled(at, ask(at, harmless)), Merged)
 
 
-def test_full_memory_counts_as_full_until_usage_falls_a_margin_below_the_limit() -> None:
+def test_memory_stays_flagged_as_full_until_usage_is_a_margin_below_the_limit() -> None:
     memory, seen = MemoryUsage(), []
     for used in (999, 1000, 999, 985, 979, 999):
         memory.on_sample(used, 0, 1000)

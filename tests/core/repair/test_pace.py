@@ -38,7 +38,7 @@ def test_urgent_repair_is_exempt_from_the_time_budget_of_background_work() -> No
     assert asked_in_ten_seconds(10, is_urgent=True) >= 990
 
 
-def test_lost_answer_pauses_background_work_for_a_bounded_time() -> None:
+def test_rate_limiter_caps_the_pause_after_a_background_request_that_took_very_long() -> None:
     limiter = RateLimiter(1 << 40, 0.25)
     limiter.on_tick(0)
     limiter.spend(0, 60_000)

@@ -289,7 +289,7 @@ def test_expired_values_are_purged_a_few_per_tick() -> None:
     assert sum(shares) == 20 and max(shares) <= 5
 
 
-def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
+def test_expired_values_are_purged_even_if_large_live_values_precede_them_in_the_scan() -> None:
     """Large live values come first in each scan, and must not use up every tick's budget."""
     dots = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
     held = {f"a{i:02}": state(dots) for i in range(20)}

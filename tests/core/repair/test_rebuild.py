@@ -162,7 +162,7 @@ def test_rebuild_does_not_repeatedly_copy_the_same_keys_from_an_incomplete_repli
     assert len(world.asked) == asked + 1
 
 
-def test_rebuild_of_the_only_copy_ends_at_once() -> None:
+def test_rebuild_ends_at_once_if_there_is_no_other_replica_to_copy_from() -> None:
     world = World(n=1, w=1)
     world.tick()
     assert not world.doubted

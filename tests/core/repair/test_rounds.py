@@ -132,7 +132,7 @@ def test_on_demand_repair_counts_as_urgent_until_all_its_merkle_comparisons_have
     assert not of.is_urgent
 
 
-def test_failed_requested_repair_is_counted_and_not_repeated() -> None:
+def test_on_demand_repair_that_fails_is_counted_as_failed_and_not_retried() -> None:
     of = rounds()
     taken(of, QUIET_MS)
     of.on_demand([3], NOBODY)

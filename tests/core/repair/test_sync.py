@@ -327,7 +327,7 @@ def test_key_deleted_during_a_merkle_comparison_is_not_sent() -> None:
     assert node.on_peer(B, asked.message, Enumerated([], [], [], True)) == []
 
 
-def test_unlogged_key_is_sent_only_after_it_is_logged() -> None:
+def test_anti_entropy_sends_a_new_key_only_after_the_key_is_in_the_log() -> None:
     """The comparison waits for the log and then completes with that key (rule persist-first)."""
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]

@@ -256,7 +256,7 @@ def test_transfers_that_involve_the_same_machine_share_one_rate_limit(
     assert source._limiter._share == pytest.approx(duty_cycle)
 
 
-def test_source_alternates_between_its_targets() -> None:
+def test_node_with_transfers_to_two_targets_alternates_between_the_targets() -> None:
     """Otherwise all sources might begin with the same target, each at its full speed."""
     requests = {slot: transfer_request(B if slot < 32 else C) for slot in range(64)}
     at = World(Ring(64, 1, MEMBERS, (A,) * 64), {}, transfer_requests=requests)
@@ -350,7 +350,7 @@ def many(count: int, held: int = 3) -> World:
     )
 
 
-def test_number_of_transfers_per_ring_change_is_limited() -> None:
+def test_finished_transfers_are_published_in_batches_of_bounded_size() -> None:
     at = many(2 * MAX_BATCH_SLOTS + 1)
     at.run()
     assert [len(slots) for _, slots in at.published] == [MAX_BATCH_SLOTS, MAX_BATCH_SLOTS, 1]
@@ -407,7 +407,7 @@ def test_transfer_completes_even_if_the_target_has_timed_out_its_session() -> No
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_finished_transfer_changes_ownership_after_a_bounded_wait_for_a_slow_parallel_one() -> None:
+def test_slow_transfer_delays_the_publication_of_a_finished_one_only_for_a_bounded_time() -> None:
     """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
@@ -641,7 +641,7 @@ def test_restarted_source_does_not_resend_keys_the_target_has() -> None:
     assert at.published and at.kinds.count("Merge") == sent, "no key is sent twice"
 
 
-def test_restarted_target_gets_the_keys_that_it_lost() -> None:
+def test_transfer_resends_the_keys_that_its_target_lost_in_a_restart() -> None:
     """An offer token from before the restart is invalid, because copied data may be lost."""
     at = closed(world())
     at.start(B)

@@ -112,7 +112,7 @@ def test_target_takes_a_partition_from_only_one_of_two_sources() -> None:
     assert sorted(at.placements[D].ring.owners(0)) in ([A, C], [B, C])
 
 
-def test_commit_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
+def test_target_acknowledges_a_transfer_commit_only_after_it_has_fsynced_the_keys() -> None:
     """This holds at any durability level, as the source deletes its copy (rule durable-release)."""
     at = World(ALONE, {})
     token, node, epoch = offered(at, B), at.nodes[B], at.placements[B].ring.epoch_of(0)

@@ -38,7 +38,7 @@ def allocator_of_a(run: int = 1) -> DotAllocator:
     return dots
 
 
-def test_each_new_key_gets_its_own_vector_clock_id_whose_counter_later_writes_increment() -> None:
+def test_new_key_gets_a_new_vector_clock_id_and_an_overwrite_increments_the_counter() -> None:
     dots = allocator_of_a()
     assert dots.next_dot(b"x", None) == dot("a", 1, key_epoch=1)
     assert dots.next_dot(b"y", None) == dot("a", 1, key_epoch=2)
@@ -101,7 +101,7 @@ def test_merge_of_versions_from_other_nodes_keeps_the_local_writer_id() -> None:
 
 
 @given(histories)
-def test_no_dot_is_ever_assigned_twice(history: History) -> None:
+def test_no_version_id_is_ever_assigned_twice(history: History) -> None:
     """`History.put` checks each mint, across dropped keys, restarts and restored backups."""
     assert len(history.past) == len(history.mints)
 
@@ -125,7 +125,7 @@ _forgetful = st.lists(
 @pytest.mark.extended
 @given(_forgetful)
 @settings(max_examples=300)
-def test_a_node_that_forgets_a_key_again_and_again_reuses_no_dot(
+def test_node_reuses_no_version_id_even_if_it_repeatedly_drops_a_key_and_gets_it_back(
     steps: list[tuple[Any, ...]],
 ) -> None:
     """Node a repeatedly gives its copy to b, deletes it and gets it back, as in hinted handoff."""

@@ -37,7 +37,7 @@ def sorted_anew(maps: Maps, prefix: bytes, after: bytes, most: int) -> tuple[Any
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @given(_changes, _key, _key, st.integers(0, 9))
-def test_range_matches_a_full_sort_after_any_changes(
+def test_range_query_agrees_with_a_sorted_list_after_random_inserts_and_deletes(
     kind: Callable[[], dict[bytes, bytes]],
     changes: list[tuple[bool, bool, list[bytes]]],
     prefix: bytes,
@@ -63,7 +63,7 @@ def test_range_matches_a_full_sort_after_any_changes(
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("in_turn", [False, True])
-def test_range_matches_a_full_sort_while_thousands_of_keys_change(
+def test_range_query_agrees_with_a_sorted_list_through_thousands_of_inserts_and_deletes(
     kind: Callable[[], dict[bytes, bytes]], in_turn: bool
 ) -> None:
     """Keys are either random, or appended in order and deleted oldest first, like timestamps."""
@@ -104,7 +104,7 @@ def test_remaining_keys_stay_sorted_after_deletions() -> None:
 
 @native
 @pytest.mark.parametrize("new", [200, 900])
-def test_range_is_correct_after_a_failed_allocation_during_a_sort(new: int) -> None:
+def test_range_query_is_correct_after_sorting_the_index_ran_out_of_memory(new: int) -> None:
     """Fail each allocation in turn, both when merging new keys and when sorting all keys."""
     memory, failed = pytest.importorskip("_testcapi"), 0
     for failing in range(30):

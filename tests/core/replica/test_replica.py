@@ -89,7 +89,7 @@ def test_write_is_applied_in_memory_then_logged_then_acknowledged() -> None:
     assert minted(effects) == Minted([held], [clock_of(held)], [])
 
 
-def test_merge_is_persisted_before_its_answer_unless_nothing_changes() -> None:
+def test_replicated_write_is_acknowledged_once_logged_and_a_duplicate_is_not_logged() -> None:
     node, held = replica(), state(version(dot("b", 1), b"v"))
     assert node.on_merge("co", merge_of(b"k", held)) == [
         Persist(1, [OWNED], [b"k"], [held], ()),
@@ -447,7 +447,7 @@ def test_hinted_handoff_limits_the_batch_size_and_sends_an_oversized_value_alone
     assert sizes == [1, 2, 1]
 
 
-def test_hints_found_by_recovery_are_loaded_if_their_copy_exists() -> None:
+def test_recovery_loads_a_hint_only_if_the_hinted_key_is_still_stored() -> None:
     held = state(version(dot("b", 1), b"v"))
     node = Replica(A, SETTINGS, [{}, {b"k": held}], frozenset({OWNED}))
     node.load_hints({b"k": B + C, b"gone": B})

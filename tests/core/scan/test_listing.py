@@ -31,7 +31,7 @@ def test_any_majority_of_owners_lists_all_accepted_keys(told: tuple[bytes, ...])
     assert listed.incomplete == [node for node in OWNERS if node not in told]
 
 
-def test_listing_fails_with_only_one_of_three_owners() -> None:
+def test_listing_of_linearizable_keys_fails_if_only_one_of_three_owners_answers() -> None:
     assert ExactListing(OWNERS, b"e").on_pages({A: page(b"k"), B: None, C: None}) == [
         TooFewOwners([B, C])
     ]
@@ -68,7 +68,7 @@ def test_current_page_of_a_listing_is_read_again_if_the_owners_change() -> None:
     ]
 
 
-def test_merged_listing_stops_at_the_last_key_up_to_which_every_replica_has_listed() -> None:
+def test_merged_page_ends_at_the_lowest_last_key_among_owners_that_have_more_pages() -> None:
     listing = ExactListing(OWNERS, b"e")
     listed, *asks = listing.on_pages(
         {A: page(b"a", b"d", last=False), B: page(b"b", b"c", last=False), C: page(b"c", b"e")}

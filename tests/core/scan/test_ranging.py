@@ -129,7 +129,7 @@ def test_prefix_listing_asks_all_nodes_again_after_owners_change() -> None:
     ]
 
 
-def test_only_nodes_with_an_outdated_ring_are_retried_up_to_a_limit() -> None:
+def test_prefix_listing_retries_only_nodes_with_a_ring_mismatch_and_eventually_gives_up() -> None:
     asked: list[bytes] = []
 
     def answer(ask: RequestPage) -> Ranged | EpochMismatch:
@@ -144,7 +144,7 @@ def test_only_nodes_with_an_outdated_ring_are_retried_up_to_a_limit() -> None:
     assert asked == [*NODES, *behind], "after one retry, the other nodes suffice"
 
 
-def test_prefix_listing_ends_with_the_received_pages_on_timeout() -> None:
+def test_prefix_listing_that_times_out_returns_the_keys_so_far_flagged_as_incomplete() -> None:
     ranging = PrefixListing(RANGE, NEEDED, NOW_MS, RING, NODES[:1])
     asks = ranging.start()
     assert [ask.node for ask in asks if isinstance(ask, RequestPage)] == NODES[1:]
@@ -181,7 +181,7 @@ def test_greatest_ballot_decides_whether_a_linearizable_key_exists() -> None:
 
 
 @pytest.mark.parametrize("is_owner", [False, True])
-def test_deleted_linearizable_key_is_not_listed_if_a_non_owner_or_recovering_node_has_it(
+def test_listing_omits_a_deleted_linearizable_key_that_only_a_non_voting_node_still_has(
     is_owner: bool,
 ) -> None:
     """The voting owners have deleted the key and have already dropped its tombstone."""

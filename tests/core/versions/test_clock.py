@@ -12,7 +12,7 @@ from tests.core.histories import dot, incarnation, node_id, writer
 A, B = writer("a"), writer("b")
 
 
-def test_clock_covers_the_events_of_its_vector_and_its_extra_dots() -> None:
+def test_clock_covers_events_up_to_its_counters_and_events_listed_individually() -> None:
     seen = clock({A: 2}, [Dot(A, 4), Dot(B, 2)])
     assert [n for n in range(1, 6) if seen.covers(Dot(A, n))] == [1, 2, 4]
     assert [n for n in range(1, 6) if seen.covers(Dot(B, n))] == [2]

@@ -105,7 +105,7 @@ def test_distinct_concurrent_puts_stay_siblings() -> None:
     assert len(read(merge(FIRST, other))) == 2
 
 
-def test_duplicate_of_a_deleted_put_shows_no_value() -> None:
+def test_deleted_value_stays_hidden_when_a_duplicate_of_its_put_arrives() -> None:
     """The key counts as dead, and pruning its clock does not bring the value back."""
     deleted = mint(None, dot("c", 1), clock_of(SECOND), body(None)).state
     held = merge(deleted, FIRST)
@@ -223,9 +223,7 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_deduplication_keeps_a_retried_put_that_overwrote_another_so_that_not_both_are_lost() -> (
-    None
-):
+def test_duplicate_of_a_put_stays_visible_if_it_overwrote_a_later_put() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -237,9 +235,7 @@ def test_deduplication_keeps_a_retried_put_that_overwrote_another_so_that_not_bo
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_node_that_discards_a_duplicate_put_logs_the_result_then_sends_it_to_replicas_once() -> (
-    None
-):
+def test_state_left_by_discarding_a_duplicate_put_is_logged_and_then_replicated_once() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))

@@ -55,7 +55,7 @@ def test_merge_drops_a_version_that_either_replica_has_already_superseded() -> N
     assert decode(merge(w, z)).clock == decode_clock(seen(dot("a", 1), dot("a", 2)))
 
 
-def test_clock_of_a_state_without_versions_is_merged() -> None:
+def test_merge_keeps_the_clock_entries_of_a_state_that_has_no_versions() -> None:
     """Example from dvvset.erl: merge {[{x,1,[]}],[]} with {[{a,1,[v1]}],[]}."""
     both = merge(state(also_seen=[dot("x", 1)]), state(version(dot("a", 1), b"v1")))
     assert both == state(version(dot("a", 1), b"v1"), also_seen=[dot("x", 1)])
@@ -180,7 +180,7 @@ def test_list_of_replaced_versions_has_every_version_that_a_merge_dropped(histor
         assert _ids(replaced(a, None)) == set(_put_ids(a).items())
 
 
-def test_overwritten_version_is_reported_with_its_put_id_and_dot(
+def test_list_of_replaced_versions_gives_the_put_id_and_version_id_of_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     old = state(version(dot("a", 1), b"v1"))

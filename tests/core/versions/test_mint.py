@@ -133,7 +133,7 @@ def test_context_returned_by_a_put_covers_no_unseen_versions() -> None:
     assert shown(third) == {A1: b"v1", A3: b"v3"}
 
 
-def test_context_may_cover_versions_that_arrive_later() -> None:
+def test_put_supersedes_a_version_in_its_context_even_if_that_version_arrives_later() -> None:
     ahead = put(None, A1, seen(B1), b"new")
     late = state(version(B1, b"old"))
     assert shown(merge(ahead, late)) == {A1: b"new"}
@@ -200,7 +200,7 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
-def test_latest_dot_of_a_node_is_from_its_newest_writer_id() -> None:
+def test_lookup_of_a_nodes_latest_version_id_prefers_its_newest_writer_id() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
         version(dot("a", 1, key_epoch=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]
@@ -229,7 +229,7 @@ def test_optimized_put_creates_the_same_version_as_a_put_by_full_merge(history: 
 
 @pytest.mark.extended
 @given(histories)
-def test_new_clock_covers_the_old_clock_the_context_and_the_new_dot(history: History) -> None:
+def test_clock_after_a_put_joins_old_clock_put_context_and_new_version(history: History) -> None:
     for held, at, context, content in history.mints:
         before = decode(held).clock if held is not None else Clock()
         used = before if context is None else decode_clock(context)
@@ -255,7 +255,7 @@ def test_merging_only_the_deltas_of_all_puts_gives_the_same_result_as_merging_fu
 
 @pytest.mark.extended
 @given(histories)
-def test_latest_dot_of_each_node_incarnation_is_found_in_a_keys_clock(
+def test_latest_version_id_from_each_run_of_a_node_can_be_looked_up_in_a_keys_clock(
     history: History,
 ) -> None:
     for held, _ in history.states[-4:]:

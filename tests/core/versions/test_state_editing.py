@@ -41,7 +41,7 @@ def test_truncated_or_overlong_state_is_refused() -> None:
 
 @pytest.mark.extended
 @given(histories)
-def test_added_sibling_gives_the_same_state_as_a_merge(history: History) -> None:
+def test_shortcut_for_adding_a_sibling_agrees_with_a_full_merge(history: History) -> None:
     deltas = [mint(*one).delta for one in history.mints]
     for (held, _), delta in product(history.states[-4:], deltas[-6:]):
         grown = with_sibling(held, delta)

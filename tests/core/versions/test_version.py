@@ -52,7 +52,7 @@ def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_fast_path_skips_a_key_if_its_vector_clock_is_ahead_of_its_only_version() -> None:
+def test_is_simple_is_false_if_the_vector_clock_is_ahead_of_the_only_version() -> None:
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -77,7 +77,7 @@ def test_values_of_a_state_are_distinct_and_without_tombstones() -> None:
     assert values(decode(NOTHING)) == ()
 
 
-def test_dot_of_a_version_can_be_looked_up_by_its_put_id() -> None:
+def test_version_id_can_be_looked_up_by_the_id_of_the_put_that_created_it() -> None:
     assert dot_of(SIMPLE, b"value".ljust(16, b".")) == dot("a", 2)
     assert dot_of(SIMPLE, bytes(16)) is None
 
@@ -160,7 +160,7 @@ A, B = writer("a"), writer("b")
         pytest.param(forged([(A, 1)], [], [row(0, 1, kind=2, payload=b"x")]), id="a short hash"),
     ],
 )
-def test_non_canonical_bytes_are_refused(data: bytes) -> None:
+def test_strict_decoder_refuses_bytes_that_the_encoder_would_never_produce(data: bytes) -> None:
     with pytest.raises(MalformedStateError):
         decode_strict(data)
 
@@ -220,7 +220,7 @@ def test_encoded_state_with_a_corrupt_byte_is_refused_or_decodes_to_a_valid_stat
 
 @pytest.mark.extended
 @given(histories, st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), max_size=2))
-def test_canonical_check_and_strict_decoder_agree_on_randomly_corrupted_states(
+def test_is_canonical_accepts_a_randomly_corrupted_state_exactly_if_decode_strict_does(
     history: History, changes: list[tuple[int, int]]
 ) -> None:
     for held in [SIMPLE, *(one for one, _ in history.states)]:
@@ -251,7 +251,7 @@ def _is_taken(data: bytes) -> bool:
 
 
 @given(st.binary(max_size=300))
-def test_random_bytes_raise_only_malformed_state_error(data: bytes) -> None:
+def test_decoding_random_bytes_succeeds_or_raises_malformed_state_error(data: bytes) -> None:
     for one in (data, SIMPLE[:13] + data, SIBLINGS[:60] + data):
         try:
             decode_strict(one)

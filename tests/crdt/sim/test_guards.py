@@ -161,7 +161,7 @@ def test_simulation_fails_if_any_crdt_safeguard_is_disabled(guard, first_seed):
     guard.check(first_seed)
 
 
-def test_crdt_simulation_without_duplicate_puts_passes_with_the_duplicate_safeguard_off(
+def test_disabling_the_safeguard_against_duplicate_puts_is_harmless_if_no_put_is_duplicated(
     monkeypatch,
 ):
     entries_are_named_by_their_own_put(monkeypatch)
