@@ -1,4 +1,4 @@
-"""Recognises the keys in which add-ons keep their state, for restores and the Redis port.
+"""Recognises the internal keys of add-on features. Used by restores and the Redis port.
 
     first_seen   dynamo-ray:first-seen:…                               first_seen/logic/keys.py
     Redis        dynamo-ray:script:SHA1                                redis/commands/scripts.py
@@ -7,13 +7,12 @@
                  PREFIX/data/THREAD/AREA/…, PREFIX/item/…/!NAME,
                  PREFIX/piece/HASH/VERSION/NAME/INDEX
 
-The user chooses LangGraph's prefix, so some of its keys have names like those of other programs,
-such as `repository/head/main`. Only their values tell them apart. They are described here, because
-the package langgraph/ cannot be imported on a machine without LangGraph.
+A user's key, such as `repository/head/main`, can match a LangGraph pattern, because PREFIX is
+arbitrary. Only the value then shows whose key it is. The patterns are repeated here because the
+package langgraph/ cannot be imported unless LangGraph is installed.
 
-A *composite* is a set of `first_seen`, or a thread or item of LangGraph, whose keys make sense only
-together. Readers start at its *root* key (id, head, item), which leads to its *parts* (log, data,
-piece).
+A *composite* is an object stored in several keys: a `first_seen` set, or a LangGraph thread or
+item. Readers first read its *root* key (id, head, item) to find its *parts* (log, data, piece).
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.IT
 
 
 def kind_of(key: bytes) -> KeyKind | None:
-    """Return which kind of add-on state `key` holds, judging by its name; None for a user's key."""
+    """Classify a LangGraph, `first_seen` or Redis script key by its name; None for other keys."""
     if key.startswith(PREFIX):
         if key.startswith(ID_PREFIX):
             return KeyKind.SET_ID
@@ -83,7 +82,7 @@ def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
 
 
 def is_value_of(kind: KeyKind, value: bytes) -> bool:
-    """Return whether `value` has the format that the LangGraph add-on uses for keys of `kind`."""
+    """Return whether `value` looks like what the LangGraph add-on stores in this `kind` of key."""
     if kind is KeyKind.HEAD:
         return _is_head(value)
     if kind is KeyKind.TURN:
@@ -121,7 +120,7 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """Return the id of the multi-key object (e.g. LangGraph thread) owning a data key, or None."""
+    """If `key` is a non-root key of a multi-key object, return the object's id, or else None."""
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -132,10 +131,9 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether a multi-key object's growth can be detected from its main key `root` alone.
+    """Return whether the key `root` is rewritten whenever data is added to its multi-key object.
 
-    True for LangGraph's threads and store items, which rewrite that key whenever they add data.
-    False for a deduplication set (`first_seen`), where its version only validates cached copies.
+    True for LangGraph threads and store items, False for `first_seen` deduplication sets.
     """
     return not root.startswith(ID_PREFIX)
 

@@ -195,6 +195,6 @@ def keep_names(package: str, *modules: str) -> None:
 
 
 def remember() -> None:
-    """Install the import hook for renamed modules. It goes first, so no module is loaded twice."""
+    """Put the import hook for renamed modules first in sys.meta_path, so no module loads twice."""
     if not any(isinstance(one, Moved) for one in sys.meta_path):
         sys.meta_path.insert(0, Moved())

@@ -1,7 +1,7 @@
 """Storage nodes and coordinators as Ray actors. This is the only package that imports ray.
 
-Importing Ray is slow and freezes its environment settings. To postpone that import, other packages
-access submodules as attributes, such as `actors.fleet`, which are imported on first use.
+Importing Ray is slow, and Ray ignores later changes to its environment variables. So other packages
+access submodules as attributes, such as `actors.fleet`, which are imported only on first use.
 """
 
 from importlib import import_module

@@ -64,7 +64,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
 
 
 def restartable(name: str, *own_methods: str) -> type:
-    """Return a wrapper of the actor class `name`, with a constructor that never raises."""
+    """Wrap the actor class `name` so that Ray can restart the actor even if its startup fails."""
     methods = {one: _forwarder(one) for one in (*COMMON_METHODS, *own_methods)}
     return type(name, (Lasting,), {**methods, "__module__": __name__})
 

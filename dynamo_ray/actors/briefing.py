@@ -1,4 +1,4 @@
-"""Builds a member's short status, whose size is independent of the cluster's size, for polling.
+"""Builds a member's short status, which is cheap to poll as it does not grow with the cluster.
 
 The status omits the parts of the membership view that the caller already has. The functions are
 pickled by value, so that they also run in members of older releases.
@@ -30,7 +30,8 @@ def digests(view_rows: list[Any]) -> list[bytes]:
 def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
     """Return a member's short status, with the membership records that the caller may lack.
 
-    `known` holds a hash for each bucket of the caller's records. Matching buckets are omitted.
+    Records are grouped into buckets. A bucket is sent only if its hash differs from the caller's
+    hash of that bucket in `known`.
     """
     status = actor.describe()
     answer = {name: status[name] for name in FIELDS if name in status} | {"time": time.time()}

@@ -1,6 +1,6 @@
-"""The file that identifies a machine's disk, in a cluster created with `--spread`. Needs no Ray.
+"""The file that gives each machine's disk a unique name, in a `--spread` cluster. Needs no Ray.
 
-The file is in the cluster's data directory, beside the nodes' directories, so the name follows the
+The file is in the cluster's data directory, beside the nodes' directories, so it moves with the
 data. A name is partly random, so an empty disk never gets the name of a lost one.
 """
 
@@ -33,9 +33,9 @@ def name_in(folder: Path) -> str:
 
 
 def inspect(folder: Path, give_name: str = "") -> Disk:
-    """Return the name stored in the data directory `folder`, and any problem with using it.
+    """Return the disk name saved in the data directory `folder`, or why `folder` is unusable.
 
-    The name identifies the disk. If there is none yet, `give_name`, if given, is stored first.
+    If the disk has no name yet and `give_name` is set, that name is saved first.
     """
     try:
         if give_name and not name_in(folder):
@@ -65,7 +65,7 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """Delete the file that identifies a disk, and `folder` if empty, unless node data remains."""
+    """If `folder` holds no node data, delete its disk name file, then the folder if empty."""
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
@@ -73,7 +73,7 @@ def delete_name(folder: Path) -> None:
 
 
 def check(folder: Path, machine: str) -> None:
-    """Check that the right disk, named `machine`, holds `folder`, or raise DataDirectoryError."""
+    """Raise DataDirectoryError unless the disk name saved in `folder` equals `machine`."""
     if (found := name_in(folder)) != machine:
         raise DataDirectoryError(
             f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"

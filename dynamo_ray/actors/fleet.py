@@ -239,7 +239,7 @@ def locate(cluster: str) -> ClusterInfo:
 
 
 def survey(cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
-    """Query all nodes; return (cluster info with their merged views, short status by node)."""
+    """Query all nodes; return (ClusterInfo with up-to-date membership, short status by node)."""
     place = locate(cluster)
     described = brief(members(cluster, NODE), place.view, POLL_S)
     return replace(place, view=merged(place.view, described.values())), described
@@ -290,10 +290,9 @@ def publish(cluster: str, view: View) -> None:
 def publish_within(
     cluster: str, view: View, statuses: Mapping[str, Mapping[str, Any]], within_s: float
 ) -> None:
-    """Send a membership view to the serving nodes, with a deadline.
+    """Send a membership view to the serving nodes, which ignore it if it arrives too late.
 
-    `statuses` has each node's latest status. A node ignores the view if it arrives more than
-    `within_s` seconds after the node produced that status.
+    Each node's deadline is `within_s` seconds after the timestamp of its status in `statuses`.
     """
     rows, calls = view.to_rows(), {}
     for name, one in statuses.items():
@@ -304,7 +303,7 @@ def publish_within(
 
 
 def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
-    """Return the cluster's data directory as each node that answered reports it."""
+    """Return the paths of the cluster's data directory, one for each node that reported it."""
     return [Path(one["data_dir"]).parent for one in statuses.values() if "data_dir" in one]
 
 

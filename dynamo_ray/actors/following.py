@@ -75,7 +75,7 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """If this coordinator leads, adapt the nodes to Ray's machines. True if any changed."""
+        """On the leader, adapt the storage nodes to Ray's machines; return whether any changed."""
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

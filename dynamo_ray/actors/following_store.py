@@ -1,4 +1,4 @@
-"""Stores the setting and journal of automatic node addition and replacement (`--follow-machines`).
+"""Stores the `--follow-machines` setting, and the journal of the node changes that it has made.
 
 Both are in Ray's key-value store, which has put-if-absent but no compare-and-swap. So each version
 of the journal has a key of its own, and the highest version is the current one.
@@ -33,7 +33,7 @@ def read_journal(cluster_id: bytes) -> Journal:
 
 
 def write_journal(cluster_id: bytes, journal: Journal) -> bool:
-    """Save the journal of automatically added and replaced nodes. Return False on a conflict."""
+    """Save the journal of automatic node changes. Return False if another writer was first."""
     key, packed = f"{cluster_id.hex()}/{journal.version:016x}", msgpack.packb(journal.to_dict())
     if ray_internals.kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
         return False

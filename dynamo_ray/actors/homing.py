@@ -5,7 +5,8 @@
 - A coordinator that failed over returns to its own machine once a storage node there answers.
 - An interrupted change of the number of coordinators is finished.
 
-The first responsive coordinator by name does this work, and is itself moved by the second.
+Of the coordinators that respond, the one whose name sorts first does this work. If that coordinator
+has to move, the second one moves it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Repair(NamedTuple):
 
 
 def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
-    """In the coordinator named `me`, keep moving misplaced actors to their assigned machines."""
+    """Periodically move misplaced actors to their assigned machines. Runs in coordinator `me`."""
     since: dict[str, float] = {}
     earlier = 0
     # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
@@ -59,7 +60,7 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return the actor moves, starts and stops that the coordinator named `me` should do now."""
+    """Return what the coordinator `me` must do now to put members on their assigned machines."""
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []
@@ -87,7 +88,7 @@ def needed(cluster: str, me: str) -> list[Repair]:
 
 
 def _share_addresses(info: ClusterInfo) -> None:
-    """Distribute node addresses through Ray, because gossip fails if all addresses changed."""
+    """Tell the nodes each other's addresses via Ray. Gossip cannot if all addresses changed."""
     cluster = info.config.name
     nodes = fleet.members(cluster, NODE)
     for name in fleet.answering(cluster, NODE, random.sample([*nodes], min(len(nodes), SAMPLE))):
@@ -98,7 +99,7 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
-    """Yield a restart for each unresponsive member whose disk is now on another Ray node."""
+    """Find unresponsive members whose disk is now on another Ray node; yield a Repair for each."""
     cluster = info.config.name
     nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}

@@ -1,7 +1,7 @@
 """Finds a member's output among the log files of Ray's workers on one machine.
 
-Ray names these files after workers, and forgets an actor's earlier workers. So each process of a
-member registers itself beside the logs, in SESSION/logs/dynamo_ray/CLUSTER/MEMBER/.
+Ray names log files by worker id, and forgets which workers ran an actor before its last restart. So
+each process of a member records its worker id in SESSION/logs/dynamo_ray/CLUSTER/MEMBER/.
 """
 
 from __future__ import annotations

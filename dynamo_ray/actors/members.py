@@ -2,7 +2,7 @@
 
 Requests arrive over TCP, or as Ray calls to `handle`. Ray restarts an actor with its original
 arguments. A restarted node reads its identity from its data directory and takes a new incarnation
-id. Every version id includes the incarnation id, so none is ever reused (rule fresh-ids).
+id. Version ids include it, so they are never reused (docs/internals/invariants.md: fresh-ids).
 """
 
 from __future__ import annotations

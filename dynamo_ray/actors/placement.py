@@ -59,8 +59,8 @@ _log = logging.getLogger("dynamo_ray.start")
 def machines() -> list[Machine]:
     """Return the machines that are labelled to hold data and that answer a probe.
 
-    Zones alternate in the list. It is empty if the Ray cluster is a single unlabelled machine.
-    Raises SettingsError if labels are invalid, or if none of several machines has a label.
+    The list is interleaved by zone. It is empty if Ray runs on a single unlabelled machine. Raises
+    SettingsError if labels are invalid, or if none of several machines has a label.
     """
     nodes = _alive()
     responsive = _responsive([node for node in nodes if MACHINE in node["Labels"]])
@@ -107,7 +107,7 @@ _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one i
 
 @contextmanager
 def short_waits() -> Iterator[None]:
-    """Use a shorter timeout for this thread's checks of remote data directories in the block."""
+    """Temporarily shorten this thread's timeout for inspecting data directories on Ray nodes."""
     token = _inspect_s.set(SHORT_INSPECT_S)
     try:
         yield
@@ -116,7 +116,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return a `--spread` cluster's reachable machines, identified by a file in their `folder`."""
+    """Return the reachable machines that have a disk name saved in the data directory `folder`."""
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -130,8 +130,8 @@ def spread_machines(
 ) -> list[Machine]:
     """Return the machines that can hold the data directory `folder` of a `--spread` cluster.
 
-    Machines that are new to the cluster get a name, which is not saved yet. `only` limits the new
-    machines to these Ray node ids. `copies` is the number of machines that a new cluster needs.
+    Each new machine gets a generated name, not yet written to its disk. New machines must have a
+    Ray node id in `only`, if given. `copies` is the number of machines that a new cluster needs.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -145,7 +145,7 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Try to register new machines by writing their names to disk. Return all registered ones."""
+    """Try to write each new machine's name to its disk. Return all machines with a named disk."""
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()
@@ -156,7 +156,7 @@ def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
 
 
 def name_disks(folder: str, machines: Sequence[Machine]) -> None:
-    """Write each new machine's name to its disk. On failure, undo and raise DataDirectoryError."""
+    """Name all new machines' disks. If any fails, erase the names and raise DataDirectoryError."""
     if not (new := [one for one in machines if one.is_new]):
         return
     named = {one.name for one in try_to_name(folder, new)}
@@ -197,8 +197,8 @@ def _inspected(folder: str) -> list[RayNode]:
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
     """Check whether the data directory `folder` is usable on Ray nodes, and cache the results.
 
-    `names` maps the id of each Ray node to check to a machine name, which is saved there if the
-    disk has none yet ("" saves nothing). Returns each disk's saved name and problem by Ray node id.
+    `names` is {id of a Ray node to check: name to give its disk if unnamed, or "" for none}.
+    Returns {Ray node id: Disk}, where a Disk holds the disk's name and any problem found.
     """
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}
@@ -350,7 +350,7 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
     """Call `func(*args)` in a Ray task on `machine` (locally if it is ""), and return the result.
 
     If the task raises a DynamoError, that is re-raised. Other failures become UnavailableError.
-    With `is_slow`, the task gets as much time as the inspection of a disk.
+    `is_slow` extends the timeout to the one used for disk inspections.
     """
     if not machine:
         return func(*args)

@@ -35,7 +35,7 @@ class RayChannel(Channel):
 
     @property
     def connected(self) -> bool:
-        """Whether this channel has a handle to the coordinator's actor, dead or alive."""
+        """Whether the coordinator's actor has been found. It may have died since."""
         return self._handle is not None
 
     def call(

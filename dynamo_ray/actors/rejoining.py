@@ -19,7 +19,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def introduce_members(cluster: str, me: str) -> None:
-    """Exchange members' addresses through Ray until the restarted node `me` can gossip again."""
+    """Reconnect the restarted node `me` by exchanging addresses through Ray; retry until done."""
     backoff = Backoff(FIRST_PAUSE_S, MAX_PAUSE_S)
     while True:
         sleep(backoff.next_s())

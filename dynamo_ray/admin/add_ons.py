@@ -18,10 +18,10 @@ class MergedValue(Protocol):
 
     @property
     def identity(self) -> Hashable:
-        """A comparison key: two CRDTs have equal keys if their visible contents are the same."""
+        """A hashable value that is equal for two CRDTs if their visible contents are the same."""
 
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
-        """Return (payload, version id) of a write that resets a key from `state` to this CRDT."""
+        """Return the write (payload, version id) that replaces a key's `state` with this value."""
 
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value

@@ -57,7 +57,7 @@ async def create(
     """Back up the cluster to the path or URI `where`; with `exact`, also linearizable keys.
 
     `version` is the release number to record in the backup. Raises UnavailableError if too few
-    nodes answer, and BackupError if writing fails. Both leave an unfinished backup behind.
+    nodes answer, and BackupError if writing fails. Either error leaves an unfinished backup.
     """
     with _converting_errors():
         folder = await asyncio.to_thread(open_location, where, new=True)
@@ -164,7 +164,7 @@ class _BackupWriter:
             raise failed.args[0] from None
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
-        """Yield the items of `pages` in a worker thread, fetching each one in the event loop."""
+        """Let a worker thread iterate over `pages`, an async iterator run by the event loop."""
         while (page := runtime.call_in_loop(self._next(pages), self._loop)) is not None:
             yield page
 

@@ -1,8 +1,8 @@
 """Restores a backup into a running cluster, either merging with or overwriting the current data.
 
 Each key goes to its current owners, so the cluster may differ from the original in size or number
-of partitions. The owners merge the key's state like a copy from another replica. So newer data
-stays, a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
+of partitions. Owners merge a restored key just as they merge replicas' copies. So newer data stays,
+a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
 
 An overwrite first reads each key from all nodes, and then writes a state that supersedes all the
 versions read (admin/restore_states.py). Keys without a value in the backup are left unchanged.
@@ -192,7 +192,7 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Read the backed-up keys' current states from all nodes; count keys not in the backup."""
+        """Read the current states of the keys `saved` from all nodes. Other keys are counted."""
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):
@@ -281,7 +281,7 @@ class _Restorer:
         return sorted(member.name for member in members if member.node in self._failed)
 
     async def _merge(self, batch: _Batch) -> None:
-        """Send backed-up keys to their owners. Raises RestoreStoppedError unless W store them."""
+        """Send a batch to its owners. Raises RestoreStoppedError if fewer than W accept it."""
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
         # from a backup (core/replica/dot_allocator.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)

@@ -1,9 +1,9 @@
 """Restores the linearizable keys of a backup. Each write gives its key a higher version number.
 
-A multi-key object such as a LangGraph thread (dynamo_ray/add_ons.py) has a root key that leads to
-its other keys, the parts. Selecting the root restores the whole object, root last. So an
-interrupted restore leaves no root that leads to the wrong parts, and a rerun finishes the work. An
-overwrite also deletes the parts that the backup lacks.
+A multi-key object such as a LangGraph thread (dynamo_ray/add_ons.py) has a root key that refers to
+its other keys, the parts. If the root is selected, its parts are restored too. The root is written
+last, so that an interrupted restore never leaves it referring to the wrong parts, and can be rerun.
+An overwrite also deletes the parts that the backup lacks.
 """
 
 from __future__ import annotations
@@ -115,8 +115,8 @@ class ExactRestorer:
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
         """Compare the cluster's linearizable keys in a partition with the backed-up keys `saved`.
 
-        An overwriting restore counts or deletes the keys that the backup lacks. A dry run returns
-        the keys that would stay deleted because of a tombstone; a real run returns an empty set.
+        When overwriting, counts or deletes the keys that are not in `saved`. In a dry run, returns
+        the keys that a tombstone would keep from being restored; otherwise returns an empty set.
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
@@ -188,7 +188,7 @@ class ExactRestorer:
         return not self._is_same(row, found) and not self._has_expired(row)
 
     def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether a key's backed-up value has expired and the key is in use again."""
+        """Return whether the backup's `row` has expired but its key has a value in the cluster."""
         return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
@@ -211,7 +211,7 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether a backed-up key has expired. In a multi-key object, only the root can."""
+        """Return whether `row`'s TTL has run out; False for a multi-key object's non-root keys."""
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """The key counts of a restore's dry run, by how the backup compares with the cluster."""
+    """A dry run's counts of backed-up keys: new, newer, concurrent, or already in the cluster."""
 
     new: int = 0
     newer_in_backup: int = 0
@@ -139,7 +139,7 @@ class RestoreResult:
         return self.ordinary.not_restored + self.shared.not_restored + exact
 
     def advice(self, option: str = "overwrite=True") -> str:
-        """Return a message for the user if the restore or the backup is incomplete, or else ""."""
+        """Describe what was not restored ("" if nothing), suggesting `option` if it would help."""
         if not self.not_restored:
             return self.lacking
         keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"

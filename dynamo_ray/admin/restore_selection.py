@@ -30,7 +30,7 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether `key` holds a table schema that a restore of `prefix` needs but omits."""
+    """Return whether `key` is outside `prefix` but holds the column types of rows under it."""
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)
@@ -39,8 +39,8 @@ def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
     """Return (a summary of the backup's keys that match `prefix`, a warning or "").
 
-    It warns if `prefix` names one multi-key object, such as the LangGraph thread `t1`, but also
-    matches others (`t10`). Raises BackupRefusedError if a file of the backup is damaged.
+    It warns if `prefix` is the name of a LangGraph thread or deduplication set but also selects
+    others, as `t1` selects `t10`. Raises BackupRefusedError if a backup file is damaged.
     """
     count, first = 0, list[bytes]()
     try:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Source:
-    """Reads a verified backup, regrouping its keys for a cluster with `partitions` partitions."""
+    """Reads a verified backup, and groups its keys by their partition in the target cluster."""
 
     def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
         self.backup, self.prefix, self.partitions = backup, prefix, partitions

@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Classify a key that is in the cluster but not in the backup; None if deleted or expired."""
+    """Return the outcome ONLY_IN_CLUSTER for a key not in the backup; None if it has no value."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

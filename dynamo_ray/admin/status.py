@@ -79,7 +79,7 @@ class NodeStatus:
 
     @property
     def label(self) -> str:
-        """The node's state for display. A node that is up with weight 0 is draining or drained."""
+        """The state to display. At weight 0, "up" is shown as "draining" or "drained"."""
         if self.state != "up" or self.weight:
             return self.state
         return "draining" if self.owned else "drained"

@@ -1,4 +1,4 @@
-"""Reads the version numbers of deleted linearizable keys, which gets and listings do not show."""
+"""Reads the version numbers of deleted linearizable keys. Normal reads do not return them."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ async def versions_of(
 ) -> dict[bytes, int]:
     """Return {key: version number} for deleted linearizable keys; 0 if the tombstone is gone.
 
-    `nodes` needs member credentials. A key is left out if no owner answers for it. Nodes with a
-    release before 0.7 do not support this request.
+    The connections `nodes` must be authenticated as a cluster member. A key is left out if none of
+    its owners answers. Owners older than release 0.7 are not asked.
     """
     found: dict[bytes, int] = {}
     for node in nodes.ring.owners(partition):

@@ -2,8 +2,8 @@
 
 If a majority of a partition's owners have lost their votes, acknowledged writes may be gone. The
 owners then stop voting until an operator accepts the loss. After that, they continue with the
-latest content that any of them has. Accepting a loss needs all nodes up, because a node that is
-down may hold later content.
+latest version that any of them has. Accepting a loss needs all nodes up, because a node that is
+down may hold a later version.
 """
 
 from __future__ import annotations
@@ -137,8 +137,8 @@ async def losses(cluster: ClusterInternals) -> Losses:
 async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Losses:
     """Tell the nodes to accept that Paxos state was lost, and to resume voting without it.
 
-    Waits up to `wait_s`, and returns which nodes still lack votes or are down. Changes nothing if
-    any node is down. Raises BadRequestError if a node's release is too old for this request.
+    Waits up to `wait_s`; returns the nodes that still lack that state or are down. Changes nothing
+    if any node is down. Raises BadRequestError if a node's release is too old for this request.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.discover()

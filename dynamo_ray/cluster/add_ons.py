@@ -14,7 +14,7 @@ class ClusterAddOns(port_changes.RedisMethods):
 
 
 class Port(Protocol):
-    """Start and upgrade hooks for an extra port of the coordinators, such as the one for Redis."""
+    """The hooks that `start` and `upgrade` call for an extra coordinator port, such as Redis's."""
 
     def check_free(self, arguments: StartArguments, host: str, ray_address: str = "") -> None: ...
     def check_encryption(self, cluster_id: bytes, encrypt: str) -> None: ...

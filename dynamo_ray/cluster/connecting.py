@@ -381,8 +381,8 @@ def locations_of(
 ) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    `arguments` holds the arguments of `connect`. `remembered` allows cached locations, and `by_ray`
-    a slow query to Ray. Raises ClusterNotFoundError or AuthenticationError if none is found.
+    `remembered=False` skips cached locations, and `by_ray=False` skips the slow lookup in Ray.
+    Raises ClusterNotFoundError or AuthenticationError if no location is found.
     """
     name = check_name(arguments.name or "")
     needs_ray = arguments.coordination == "client" or arguments.transport == "ray"

@@ -73,9 +73,9 @@ def read_dataset(
     UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
     Errors from a codec or resolver name the key. Needs `pip install 'ray[data]'`.
 
-    A shared set, dict or flag is one encoded value, which `write_dataset` can copy. Any codec but
-    "bytes" decodes it into a frozenset, dict or bool. If it is damaged or has a newer format, its
-    siblings stay bytes, and each gets a row of its own unless `siblings` is "list".
+    A shared set, dict or flag (a CRDT) is read as one bytes value, which `write_dataset` can copy.
+    With a codec other than "bytes", it becomes a frozenset, dict or bool. If the CRDT is damaged or
+    too new, its siblings are returned as bytes, one per row unless `siblings` is "list".
     """
     if siblings not in (ERROR, LIST) and not callable(siblings):
         raise BadRequestError(
@@ -191,8 +191,8 @@ def check_dataset(
 ) -> None:
     """Raise BadRequestError unless `dataset` is a Ray Dataset with usable key and value `columns`.
 
-    Values must be bytes, unless a codec will encode them (`is_coded`). For whole rows, only the
-    columns of the `key` are checked.
+    Values must be bytes, unless a codec will encode them (`is_coded`). If `key` is given, `columns`
+    is ignored, and the dataset only needs the columns named in `key`.
     """
     if not hasattr(dataset, "write_datasink"):
         raise WrongTypeError(

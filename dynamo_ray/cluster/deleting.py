@@ -1,8 +1,8 @@
 """Deletion of a stopped cluster: its data, its secrets, and this machine's record of it.
 
 The nodes' directories are locked first, so the data of a running cluster is never deleted.
-CLUSTER.json, which identifies the cluster, is deleted last, so that an interrupted deletion can be
-repeated. It records which machines are left, because the ring is deleted with the nodes' data.
+CLUSTER.json is deleted last, so that an interrupted deletion can be resumed. That file lists the
+machines that still have data, because the membership list is deleted along with the nodes' data.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None
 def _nodes_by_machine(
     stopped: StoredCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
-    """Return {machine: names of the nodes to delete there}. None marks a machine that is done."""
+    """Return {machine: names of the nodes to delete there, or None if already deleted}."""
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
     if (stored := read_stored(stopped.folder)) and stored.deleting:
         return {**nodes, **stored.deleting}
@@ -203,7 +203,7 @@ def _delete_node(node: Path) -> None:
 
 @contextmanager
 def _locked(nodes: Sequence[Path]) -> Iterator[None]:
-    """Lock the directories as their nodes would. Raises ClusterExistsError if one is in use."""
+    """Hold each node directory's lock. Raises ClusterExistsError if a running node holds one."""
     with ExitStack() as stack:
         for node in nodes:
             disk = RealDisk(node, create=False)

@@ -1,7 +1,7 @@
 """A cluster's data directory: its settings file CLUSTER.json, and the directories of its nodes.
 
-Ray tasks call some of these functions by name on machines that may have another release, so they
-must stay in this module (tests/system/upgrade/test_entry_points.py).
+Do not move functions out of this module: Ray tasks import some of them by module path, on machines
+that may have another release installed (tests/system/upgrade/test_entry_points.py).
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[P
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
-    """Save settings in `folder`'s CLUSTER.json. Return False if it is not this cluster's folder."""
+    """Save `defaults` in `folder`/CLUSTER.json; return False if the cluster is not in `folder`."""
     stored = read_stored(folder)
     if stored is None or stored.config.cluster_id != cluster_id:
         return False

@@ -1,4 +1,4 @@
-"""Switches `--follow-machines` on or off, which adds and replaces nodes as machines come and go.
+"""The `--follow-machines` setting: whether nodes are added and replaced as machines come and go.
 
 A change is written both to Ray's key-value store (actors/following_store.py), for the running
 cluster, and to CLUSTER.json, for the next start.
@@ -36,7 +36,7 @@ def publish(stored: StoredCluster) -> None:
 
 
 def change(cluster: str, replace_after_s: float) -> None:
-    """Set the wait before a lost machine's nodes are replaced; 0 turns `follow_machines` off."""
+    """Set how long to wait before replacing a lost machine. 0 turns `follow_machines` off."""
     info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)

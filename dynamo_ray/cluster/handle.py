@@ -155,10 +155,10 @@ class Cluster(NodeChanges, ClusterAddOns):
         The number stays fixed until the cluster stops. "auto" restores the default, which on
         several machines is one coordinator beside each node.
 
-        A fixed number of them are named c1 to cN. A coordinator that stops gets five seconds
-        to finish its requests, and its clients retry on the others. New coordinators listen at
-        `host`, by default the host of the existing ones. Clients notice the change within about
-        five seconds. With `dry_run`, only the plan is returned.
+        With a count of N, they are named c1 to cN. A coordinator that stops gets five seconds to
+        finish its requests, and its clients retry on the others. New coordinators listen at `host`,
+        by default the host of the existing ones. Clients notice the change within about five
+        seconds. With `dry_run`, only the plan is returned.
 
         Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
         """

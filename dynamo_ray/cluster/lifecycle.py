@@ -81,7 +81,7 @@ def start(
     machine.
 
     On several machines, each node has a coordinator beside it, unless `coordinators` fixes their
-    number. One machine has 2, or half as many as nodes if `nodes_per_machine` is set.
+    number. On a single machine, the default is 2, or half the node count with `nodes_per_machine`.
 
     `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for a
     key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the

@@ -1,4 +1,4 @@
-"""Collects a member's logs from all machines. It asks no member, so it also works for dead ones."""
+"""Collects a member's log files from all machines. This works even if the member is dead."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dynamo_ray.actors.member_logs import MAX_PROCESSES, MachineLogs, ProcessLog
 
 
 class Logs(NamedTuple):
-    """A member's logs, oldest process first."""
+    """The logs of all processes that have run a member, oldest first."""
 
     processes: list[ProcessLog]
     members: list[str]  # all that have logs

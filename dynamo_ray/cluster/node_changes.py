@@ -1,7 +1,7 @@
 """Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
-A command only writes transfer requests into the view and polls for progress. The owners move their
-data themselves (core/repair/transfer_source.py), so an interrupted command is harmless and can be
+A command only adds transfer requests to the membership view and polls for progress. The nodes move
+the data themselves (core/repair/transfer_source.py), so a command can safely be interrupted and
 rerun. Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 
@@ -328,7 +328,7 @@ class NodeChanges:
     ) -> None:
         """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
-        With the default weight of 0, all its data moves. The node stays a member and can still be a
+        `weight` defaults to 0, which moves all its data. The node stays a member and can still be a
         fallback replica. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
         partition has fewer than W live copies and `force` is false.
         """
@@ -387,9 +387,9 @@ class NodeChanges:
 
         The data is copied from the other owners, and `moved` is called with the progress. This
         cannot be undone: if the old node returns, it is ignored. Unless `force` is set, raises
-        BadRequestError if the old node is up or no machine can keep its copies apart from the
-        others, and UnsafeChangeError if fewer than W other copies are live. Raises TimeoutError
-        after `timeout_s`.
+        BadRequestError if the old node is up or a key's copies would span fewer machines or zones,
+        and UnsafeChangeError if fewer than W other copies are live. Raises TimeoutError after
+        `timeout_s`.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         site = site_for(self.name, new, old=old)
@@ -430,7 +430,7 @@ class NodeChanges:
 
         Raises BadRequestError if the release is missing on a machine, SettingsError if a machine
         cannot use the encryption, UnavailableError if the cluster is not healthy enough to begin,
-        and TimeoutError.
+        and TimeoutError if a wait exceeds `timeout_s`.
         """
         timeout_s = seconds_of("timeout_s", timeout_s)
         everybody, dry_run = bool_of("everybody", everybody), bool_of("dry_run", dry_run)
@@ -444,11 +444,11 @@ class NodeChanges:
     ) -> Restart:
         """Restart all members, or those in `members`, one at a time while the cluster serves.
 
-        `wait_s` limits each wait for a member to come back and for the cluster to be healthy.
-        Returns the plan. With `dry_run`, nothing is restarted.
+        Raises TimeoutError if it waits over `wait_s` for a member to come back or for the cluster
+        to be healthy. Returns the plan. With `dry_run`, nothing is restarted.
 
         Raises BadRequestError for an unknown name or if a restart would change a member's release,
-        UnavailableError if the cluster is not healthy enough to begin, and TimeoutError.
+        and UnavailableError if the cluster is not healthy enough to begin.
         """
         if members is not None:
             members = plain_list("members", members, 'a list of names, as ["n1"]', plain_text)
@@ -470,10 +470,10 @@ class NodeChanges:
         dry_run: bool = False,
         wait_s: float = 600.0,
     ) -> Restart:
-        """Change settings by a rolling restart, also for later starts (docs/reference/settings.md).
+        """Change settings permanently, using a rolling restart (docs/reference/settings.md).
 
-        Settings are given as in `start`. Raising one also raises those that depend on it. A change
-        that weakens a guarantee needs `force`. After an interruption or an error, call it again.
+        Pass settings as in `start`. Increasing one also increases those that depend on it. A change
+        that weakens a guarantee needs `force`. After an interruption or an error, repeat the call.
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
         """

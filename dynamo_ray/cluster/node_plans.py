@@ -36,10 +36,7 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
 
 
 def check_zone(ring: Ring, given: str) -> str:
-    """Validate a new node's zone name, and return it as the ring's existing nodes spell it.
-
-    Spellings may differ only in surrounding whitespace. A new zone is returned stripped.
-    """
+    """Validate and strip a zone name. If the ring has that zone, return the ring's spelling."""
     if not isinstance(given, str):
         raise WrongTypeError(f"zone must be a string, not {short_repr(given)}")
     known = [member.zone for member in ring.members]
@@ -150,9 +147,9 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """Return advice to add nodes to smaller zones too, or "" if the advice does not apply.
+    """If a new node would relieve only its own zone, return advice to enlarge the smaller zones.
 
-    It applies if a new node would take data only from the nodes in its own zone.
+    Otherwise, or if no zone is smaller, return "".
     """
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}

@@ -163,7 +163,7 @@ def inspect(place: NodeDir) -> DirectorySummary:
 
 
 def verify(place: NodeDir) -> DirectoryCheck:
-    """Read a node's whole directory and report any damage. Raises DataDirectoryError if in use."""
+    """Report any damage in a node's directory. Raises DataDirectoryError if it is locked."""
     if not place.is_there:
         return DirectoryCheck(place, [missing_directory(str(place.folder))])
     try:

@@ -138,7 +138,7 @@ def absent_nodes(
 ) -> list[str]:
     """Return the names of the storage nodes whose machines are not among `machines`.
 
-    Raises SettingsError if that is true of all nodes. `ray_address` is only for the error message.
+    Raises SettingsError if all nodes are absent. `ray_address` is only for the error message.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}

@@ -1,4 +1,4 @@
-"""Rolling restarts on the same release, to restart chosen members or to change the settings.
+"""Restarts members one at a time without upgrading them, for example to change the settings.
 
 Ray restarts an actor with its original arguments, which include the settings. So to change
 settings, each member gets a new actor. The allowed changes are in core/setting_changes.py.
@@ -34,7 +34,7 @@ class Restart:
 
     - `members`: the names of the members to restart, in order
     - `changes`: the old and the new value of each setting that changes
-    - `rounds`: how often each member restarts
+    - `rounds`: how many times each member restarts
     - `risks`: warnings about what may fail during the restart or after the change
     """
 

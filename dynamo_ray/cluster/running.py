@@ -88,7 +88,7 @@ def clusters_sharing(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
-    """Pass the duty to shut down the Ray `instance` from the cluster `name` to another cluster.
+    """Make a cluster other than `name` responsible for shutting down the Ray `instance`.
 
     Returns False if no other dynamo_ray cluster runs in that Ray instance.
     """

@@ -178,7 +178,7 @@ class StartArguments:
             )
 
     def applied_to(self, config: ClusterConfig) -> ClusterConfig:
-        """Apply these arguments to a stopped cluster's saved `config`, or raise SettingsError."""
+        """Return `config` updated with these arguments. Forbidden changes raise SettingsError."""
         self._check_fixed(config)
         settings = changed(config.settings, self.settings)
         # The arguments may come from a script that is older than the last change.
@@ -269,7 +269,7 @@ def encryption_mode(given: str) -> str:
 
 
 def plain_port(given: int | str | None) -> int | None:
-    """Validate the Redis port `given`, and return it as an int, or None for off."""
+    """Validate a `redis_port` argument. Return it as an int, or None if it is "off" or None."""
     if given is None or (isinstance(given, str) and given == OFF):
         return None
     port = whole_number("redis_port", given, PORTS)

@@ -62,7 +62,7 @@ class Upgrade:
     - `hindrances`: the reasons, if any, why no member can safely be stopped now
     - `risks`: warnings about what may fail during the upgrade
     - `encrypt`: the new encryption mode, or None for no change
-    - `ends`: the temporary coordinator to stop, if an interrupted upgrade left one running
+    - `ends`: an extra coordinator that an interrupted upgrade left running, and that must stop
     """
 
     version: str
@@ -160,7 +160,7 @@ def _by_machine(problems: dict[str, str]) -> str:
 def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart, one at a time, each member with an outdated release, feature level or TLS mode.
+    """Restart the members whose release, protocol level or TLS mode is outdated, one at a time.
 
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
@@ -211,7 +211,7 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save the new encryption mode, if any, so that the `waiting` members restart with it."""
+        """Save the new encryption mode, if there is one and members are `waiting` to restart."""
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 

@@ -1,4 +1,4 @@
-"""Tells gets, scans and dumps how to recognise and merge shared sets, dicts and flags (CRDTs)."""
+"""Hooks with which `get`, `scan` and `dump` recognise and merge shared sets, dicts and flags."""
 
 from __future__ import annotations
 

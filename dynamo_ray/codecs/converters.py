@@ -1,7 +1,7 @@
 """Converters, which check values against a type and translate them to and from stored values.
 
-Converters are picklable. They travel with a client, because a Ray worker cannot resolve the
-annotations of a class that was defined in the driver's script.
+Converters are pickled along with a client. A Ray worker could not rebuild them, because it cannot
+resolve the annotations of a class that was defined in the driver's script.
 """
 
 from __future__ import annotations

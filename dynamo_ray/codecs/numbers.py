@@ -1,4 +1,4 @@
-"""The codecs of `int` and `float`: decimal text, as `exact.add` and Redis clients store numbers."""
+"""Codecs that store `int` and `float` as decimal text, the format of `exact.add` and Redis."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The format of the objects codec, which docs/internals/formats.md specifies.
 
-A value is a header, a msgpack document, then array and table buffers (kept apart to save a copy).
+A value is a header, a msgpack document, and raw array and table buffers (separate to avoid a copy).
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
 class _Tagged(tuple[Any, ...]):
     """A tuple (type tag, *fields) that represents a value whose type msgpack does not support.
 
-    Compared by identity, so that two encoded dict keys never collide.
+    An instance equals only itself, so distinct dict keys stay distinct when they are encoded.
     """
 
     __hash__ = object.__hash__

@@ -96,7 +96,7 @@ class _Scope(typing.NamedTuple):
 
 
 class _Builder:
-    """Builds the converter that checks and stores values of a type annotation, recursively."""
+    """Builds the Converter for a type annotation, recursing into nested types."""
 
     def __init__(self) -> None:
         self.reads_back = False
@@ -250,7 +250,7 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 
 def _parts(value: Any) -> dict[Any, Any] | None:
-    """Return a list, tuple, dict, dataclass or model as {index or name: item}; otherwise None."""
+    """Return {index or name: item} for a list, tuple, dict, dataclass or model, or else None."""
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     if dataclasses.is_dataclass(value):

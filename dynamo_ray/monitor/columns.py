@@ -65,9 +65,9 @@ class Block:
     def columns(
         self, series: Series, label_filter: Mapping[int, str]
     ) -> Iterator[tuple[int, array[Any]]]:
-        """Yield the stored time series of one member's metric, as (histogram bucket, values).
+        """Yield (histogram bucket, values over time) for each column of the metric `series`.
 
-        For values outside any bucket (counters, gauges, histogram sums), the bucket is SUM.
+        Counters, gauges and histogram sums have no bucket, and use the constant SUM instead.
         `label_filter` selects by label: {0: "get"} requires the first label to be "get".
         """
         for (labels, bucket), column in self._columns.get(series, {}).items():

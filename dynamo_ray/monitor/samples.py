@@ -50,7 +50,7 @@ class Sample:
         return dict(sorted(counts.items()))
 
     def numbers(self) -> Metrics:
-        """Return all metrics by member. A member that is down has only `dynamo_member_up`."""
+        """Return {member: metrics}. The only metric of a down member is `dynamo_member_up`."""
         found: Metrics = {CLUSTER: dict(_computed(_OF_CLUSTER, self))}
         for name, state in self.states.items():
             found[name] = {_MEMBER_UP.name: [[int(state in UP)]]}

@@ -129,8 +129,7 @@ def forget(name: str) -> None:
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
     """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
 
-    The result has the key `started_here` only if Ray was launched for the dynamo_ray cluster
-    `name`, which must then shut it down.
+    The result includes `started_here` only if the cluster `name` must shut that Ray cluster down.
     """
     for profile in sorted(load_all(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)

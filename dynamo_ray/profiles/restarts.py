@@ -53,7 +53,7 @@ class CrashHistory:
         return Backoff(PAUSE_S, MAX_PAUSE_S).nth_s(times) if times >= 0 else 0.0
 
     def begin(self) -> None:
-        """Record that the startup delay is over, so that an exit from now on counts as a crash."""
+        """Record that the member is starting after its back-off. An exit now counts as a crash."""
         if not self._has_begun:
             self._has_begun = True
             self._write()

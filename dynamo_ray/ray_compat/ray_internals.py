@@ -1,7 +1,7 @@
 """All uses of Ray's private API, each with a fallback or a clear error if that API has changed.
 
-This module never loads Ray: it only looks into a Ray that the process has imported. It loads
-without the rest of the package, too (actors/ray_cluster/offline_ray.py).
+This module uses Ray only if it is already imported. It must also work without the rest of
+dynamo_ray, because actors/ray_cluster/offline_ray.py loads it as a standalone file.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def _skip(*args: object, **options: object) -> None:
 
 @_needed_to("keep a new local Ray cluster offline (one that you start with `ray start` works)")
 def stay_offline(block: ExitStack, has_dashboard: bool = False) -> None:
-    """Stop Ray from contacting cloud metadata and usage servers, until the ExitStack closes."""
+    """Stop Ray from contacting cloud metadata and usage servers, until `block` is closed."""
     # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
     # Even if those are disabled, it queries the metadata servers of three clouds, and after
     # `ray start` it reports to Ray's makers that they are disabled.
@@ -121,7 +121,7 @@ def stay_on_loopback(block: ExitStack) -> None:
 
 @_falls_back(None)
 def skip_uv_upload(block: ExitStack) -> None:
-    """Turn off Ray's upload of the working directory under `uv run`, until the ExitStack closes."""
+    """Stop Ray from uploading the working directory under `uv run`, until `block` is closed."""
     constants = _ray("_private.ray_constants")
     block.enter_context(_replaced(constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
 
@@ -242,7 +242,7 @@ def actors_on(node_ids: Collection[str]) -> Sequence[str]:
 
 @_needed_to("return a member to its disk without a restart of the cluster")
 def ray_nodes_of(actor: Any) -> set[str]:
-    """Return the id of a live actor's Ray node, or the ids to which a pending actor is pinned."""
+    """Return the ids of the Ray nodes where an actor runs or, if it is not alive, is pinned."""
     state = _ray("_private.state").state
     if hasattr(state, "_connect_and_get_accessor"):
         accessor = state._connect_and_get_accessor()
@@ -318,7 +318,7 @@ def keep_output_from_drivers() -> None:
 
 @_falls_back(None)
 def filter_messages(pattern: type) -> None:
-    """Hide more of Ray's log lines, by wrapping Ray's log filter regex in the class `pattern`."""
+    """Replace the regex that selects which log lines Ray hides with `pattern(old_regex)`."""
     lines = _ray("_private.ray_logging").stdout_deduplicator
     if not isinstance(lines.skip_re, pattern):
         lines.skip_re = pattern(lines.skip_re)
@@ -355,7 +355,7 @@ def tell_ancestors_driver(text: str, timeout_s: int) -> None:
 
 
 def _job_of(pids: list[int], logs: Path) -> Any:
-    """Return the job id of the first Ray worker in `pids`. Defaults to nil, meaning all jobs."""
+    """Return the job id of the first Ray worker in `pids`, or else the nil id (all jobs)."""
     # RAY_JOB_ID is empty in a worker that Ray started in advance, but its log names the job.
     for pid in pids:
         for log in logs.glob(f"worker-*-{pid}.out"):

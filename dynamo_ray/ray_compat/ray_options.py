@@ -26,7 +26,7 @@ class AttachOptions(TypedDict, total=False):
 
 
 class StartOptions(AttachOptions, total=False):
-    """The options of `ray.init`, including those for a new local Ray cluster."""
+    """The `ray.init` options that `start` accepts, for joining Ray or for starting it locally."""
 
     num_cpus: int | None
     num_gpus: int | None

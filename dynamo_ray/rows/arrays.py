@@ -1,6 +1,6 @@
 """Builds Arrow arrays of a given type from Python values, without loss of information.
 
-pyarrow's own conversion would round numbers, drop fields and time zones, and take text for bytes.
+pyarrow's own conversion would round numbers, drop fields and time zones, and accept str as bytes.
 """
 
 from __future__ import annotations

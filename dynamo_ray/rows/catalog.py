@@ -23,7 +23,7 @@ FORMAT = 1
 
 
 async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, is_json: bool) -> None:
-    """Merge `new` into the column types stored for a key prefix, or raise WrongTypeError."""
+    """Add `new` to the column types saved for `prefix`. Raises WrongTypeError if incompatible."""
     key = COLUMNS_PREFIX + prefix
 
     def change(stored: bytes | None) -> bytes:
@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return the saved column types of the rows under `prefix`, and their datasets' key prefixes.
+    """Return (saved column types of the rows under `prefix`, prefixes of the datasets found).
 
-    A dataset written under a longer or shorter prefix may overlap these rows. To exclude unrelated
-    datasets, its types are used only if it has all the key columns, which `key` names.
+    A dataset that was written with a longer or shorter prefix can also have rows under `prefix`.
+    Its types are included only if it has all the columns named in `key`.
     """
     own = COLUMNS_PREFIX + prefix
 

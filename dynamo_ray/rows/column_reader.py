@@ -181,7 +181,7 @@ class ColumnReader:
         return self._then(_int96 if is_int96 else self._counts, text)
 
     def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
-        """Return a time column as raw integers. Nulls, including fastparquet's, become None."""
+        """Return a time column as raw integers, with None for null (-2**63 in fastparquet)."""
         missing = -(2**63) if self._writer.is_fastparquet else None
         return [None if n == missing else n for n in _integers(array, coarse)]
 

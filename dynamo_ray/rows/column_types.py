@@ -123,7 +123,8 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    With `is_json`, conflicting types raise WrongTypeError unless both survive a JSON round trip.
+    If rows are JSON (`is_json`), a type conflict raises WrongTypeError, unless JSON can represent
+    both types without a schema.
     """
     both = dict(old)
     for name, kind in new.items():

@@ -104,7 +104,7 @@ class Decoder(json.JSONDecoder):
 
 
 def lookup(row: Any, path: str) -> Any:
-    """Return a field of a row, or None. Dots lead into objects and lists, as in `a.0.b`."""
+    """Return a row's field at `path`, or None. A path such as `a.0.b` selects a nested field."""
     if isinstance(row, JsonText):
         row = row.value
     if isinstance(row, list):  # a Parquet map is a list of pairs

@@ -13,10 +13,10 @@ from dynamo_ray.errors import WrongTypeError
 
 
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
-    """Return a function that encodes a table row or cell with `given`, the user's chosen codec.
+    """Return a function that encodes a table row or cell with the codec `given`.
 
-    If that codec is a class, a row (a dict) is first converted to an instance of the class.
-    Columns that form the row's key (`key`) are left out unless the class declares them.
+    If the codec is a class, each row (a dict) is first converted to an instance of it. The columns
+    named in `key` are left out of the instance, unless the class declares them.
     """
     found, converter = codec(given), _converter(given)
     if converter is None:

@@ -1,4 +1,4 @@
-"""Converts the numbers in which Arrow stores dates, times and durations to text, and back.
+"""Converts dates, times and durations between text and Arrow's integer representation.
 
 A number outside of Python's years 1 to 9999 raises OverflowError or ValueError.
 """
@@ -109,7 +109,7 @@ def period_text(ordinal: int, frequency: str) -> str:
 
 
 def rebased_days(days: int) -> int:
-    """Convert days since 1970 from the Julian to the Gregorian calendar, keeping the date."""
+    """Convert a Julian date to the Gregorian date that is written the same (days since 1970)."""
     if days >= GREGORIAN_START:
         return days
     since_march = 4 * (days + 719_470) + 3  # in quarter days since March 1 of the year 0
@@ -118,7 +118,7 @@ def rebased_days(days: int) -> int:
 
 
 def rebased_timestamp(ns: int, zone: tzinfo) -> int:
-    """Convert Unix ns from Java's Julian calendar to Gregorian, keeping local time in `zone`."""
+    """Reinterpret a Java timestamp's Julian date and time in `zone` as Gregorian (Unix ns)."""
     if ns >= ZONES_START_NS:
         return ns
     today = datetime.now(zone)

@@ -57,7 +57,7 @@ def keys_of(
 def row_items(
     table: pa.Table, key: Sequence[str], prefix: bytes, encode: Callable[[Any], bytes] | None
 ) -> Iterator[Item | Failure]:
-    """Yield a key-value item or a failure per row. Rows are encoded by `encode`, or as JSON."""
+    """Encode each row with `encode` (default: JSON); yield an Item, or a Failure on error."""
     names, encoder = table.column_names, RowEncoder(NULL_KEY, keeps_nan=True)
     for batch in table.to_batches(BATCH_ROWS):
         columns = [(python_cells if encode else _json_cells)(name, batch[name]) for name in names]

@@ -28,7 +28,7 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """Look up a cluster in the Ray cluster at `ray_address`, using a subprocess with a timeout.
 
     Returns a dict with the config (`charter`), `secrets`, `view`, member `addresses` and client
-    `token`. Raises AuthenticationError if Ray refuses access, else ClusterNotFoundError on failure.
+    `token`. Failures raise ClusterNotFoundError, or AuthenticationError if Ray refuses access.
     """
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"
     try:

@@ -1,7 +1,7 @@
 """Prints a message at the Ray driver on behalf of a child process of a Ray task.
 
-Such a process has no connection to Ray that it may use, and the driver may not see its output. So
-it runs `main` in a subprocess (first_seen/ray_task.py).
+The child cannot use the task's connection to Ray, and its own output may not reach the driver. So
+the child starts a new process that runs `main` (first_seen/ray_task.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LIMIT_S = 20
 
 
 def main(text: str) -> None:
-    """From a subprocess of a Ray task, print `text` in the driver's output, and then exit."""
+    """Print `text` in the Ray driver's output, then exit. Runs in a subprocess of a Ray task."""
     signal.alarm(LIMIT_S)
     tell_ancestors_driver(text, LIMIT_S)
     os._exit(0)  # disconnecting from Ray would take time

@@ -26,7 +26,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) -> Any:
-    """Create an actor, if possible without the job's runtime environment; return its handle."""
+    """Create and return an actor that, if possible, does not depend on this job's runtime_env."""
     context = ray.get_runtime_context()
     fields = tuple(sorted({name for name, one in context.runtime_env.items() if one} - INHERITED))
     if fields and _is_installed(fields, placement.candidate_ids()):

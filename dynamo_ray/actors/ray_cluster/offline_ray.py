@@ -1,7 +1,7 @@
 """Starts Ray without its requests to cloud metadata servers and its usage statistics service.
 
 Ray has no setting that stops these requests, so this module patches two of Ray's functions in the
-process that starts a Ray node. Run as a script, it is the `ray` command with those changes.
+process that starts a Ray node. Running this file as a script runs the patched `ray` command.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ RAY_COMMAND = (sys.executable, "-P", __file__)
 
 @contextmanager
 def offline(has_dashboard: bool = False) -> Iterator[None]:
-    """Keep a Ray node started in the block from contacting cloud metadata and usage servers.
+    """Within this context, Ray starts without contacting cloud metadata and usage servers.
 
-    As a side effect, the node gets no labels for TPU type and topology. With `has_dashboard`, Ray's
+    As a side effect, the Ray node gets no TPU type and topology labels. With `has_dashboard`, Ray's
     API server runs, and still contacts those servers.
     """
     with ExitStack() as block:
@@ -31,7 +31,7 @@ def offline(has_dashboard: bool = False) -> Iterator[None]:
 
 
 def _ray_internals() -> Any:
-    """Import ray_internals.py by file path, because sys.path may have another release or none."""
+    """Load ray_internals.py by path, as `import dynamo_ray` may fail or find another release."""
     import ray  # noqa: F401 (ray_internals does not load it)
 
     path = Path(__file__).parents[2] / "ray_compat/ray_internals.py"

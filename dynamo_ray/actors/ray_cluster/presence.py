@@ -1,7 +1,7 @@
 """Finds out which of Ray's machines are reachable, being drained, or unreachable.
 
-Ray's own list can be stale: with cluster.yaml, a dead machine stays "alive" for 15 minutes. So if a
-machine's storage nodes do not answer, a task on Ray's head tries to connect to that machine.
+As configured in cluster.yaml, Ray lists a dead machine as "alive" for 15 minutes. So if a machine's
+storage nodes do not answer, a task on Ray's head tries to connect to that machine.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return, by name, Ray's (reachable machines, draining machines, disks not yet mounted).
+        """Return (reachable machines by name, draining machines' names, unmounted disks' names).
 
         `is_in_doubt(name)` says whether a machine may be down. If so, a connection to it is tried.
         """
@@ -102,7 +102,7 @@ class Presence:
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines that could host a new storage node. Changes nothing on their disks.
 
-    Skips a machine if the disk of an existing node (in `staying`) belongs there but is not mounted.
+    Skips machines that are still expected to mount the disk of one of the nodes in `staying`.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -147,7 +147,10 @@ def _may_hold_data(node: Mapping[str, Any], info: ClusterInfo) -> bool:
 
 
 def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
-    """Return {Ray node id: whether Ray's head can connect to it}. Raises UnavailableError."""
+    """Try to connect from Ray's head to the Ray nodes `ids`; return {id: whether it worked}.
+
+    Raises UnavailableError if the head cannot run the probe.
+    """
 
     # Nested functions are pickled by value, so the head needs no particular release.
     def answers(address: tuple[str, int]) -> bool:

@@ -50,7 +50,7 @@ def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> N
 
 @contextmanager
 def _applying(options: Mapping[str, Any]) -> Iterator[None]:
-    """Wrap a call of `ray.init`, and remember its `options`.
+    """A context manager around `ray.init` that records the `options` used to connect.
 
     Raises BadRequestError if this process is already connected to Ray with other options.
     """
