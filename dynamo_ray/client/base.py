@@ -178,9 +178,9 @@ class BaseClient:
         raise unknown
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return (request options, overall time-out, longest wait in a queue) for a CRDT update.
+        """Return (options, overall time-out or None, queueing time-out) for a CRDT update.
 
-        Only updates with equal options are batched. Times are in seconds; None means no limit.
+        Updates can share a batch only if their options are equal. The time-outs are in seconds.
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)

@@ -66,10 +66,9 @@ def read_distinct(
 
 
 class _Distinct:
-    """A set that removes duplicates lazily. Until then, `len` is estimated from a sample.
+    """A set that postpones removing duplicates, so its `len` may be an estimate.
 
-    Deduplication is deferred, because it takes several times as long as reading millions of items,
-    and is wasted if the input turns out to be too large for memory.
+    Removing duplicates is much slower than reading items, and is wasted if the input is too large.
     """
 
     def __init__(self) -> None:
@@ -149,8 +148,8 @@ def read_into(
 ) -> None:
     """Read the iterable `given` in chunks. Raises BadRequestError if it cannot fit in memory.
 
-    `add(chunk)` must store the items in the collection `held`. Each stored item is assumed to need
-    `item_bytes` of overhead, plus its share of the chunk's data size, `kept_bytes(chunk)`.
+    `add(chunk)` must store the items in the collection `held`. Memory use is estimated from
+    `item_bytes`, the overhead per item, and `kept_bytes(chunk)`, the size of a chunk's data.
     """
     items, step, size, limit = iter(given), 16, 0, 0
     try:

@@ -3,8 +3,8 @@
 The locks are only an optimization: without them, concurrent updates of a key would create siblings,
 but no write would be lost. So a lock may safely expire, and does so after HOLD_S seconds.
 
-Any thread can take a free lock and end it, with atomic dict operations only (see background.py).
-Waiting for a lock needs the event loop.
+Any thread can acquire a free lock or release one, because both use only atomic dict operations
+(background.py says why). Waiting for a held lock needs the event loop.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """An in-process lock on a key, for one `update` call. `end` can release it at any time."""
+    """An in-process lock on a key, for one `update` call. Calling `end` is always safe."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 

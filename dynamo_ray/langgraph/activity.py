@@ -145,7 +145,7 @@ def _is_drained(graph: Chain | None) -> bool:
 
 
 async def _sleep_on_loop(seconds: float) -> None:
-    """Sleep, then yield repeatedly, so that LangGraph's tasks run even if the loop was blocked."""
+    """Sleep, then let the event loop run several more iterations, so LangGraph's tasks catch up."""
     await asyncio.sleep(seconds)
     for _ in range(GAP_ITERATIONS):
         await asyncio.sleep(0)

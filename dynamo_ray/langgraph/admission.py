@@ -76,9 +76,9 @@ def position_of(head: Head) -> Position:
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
     """Return why the run `run_id` may not write to a LangGraph thread, or None if it may.
 
-    `head` is the thread's current metadata. `seen` is the thread's version when the run read it,
-    or at the run's first write if it has written (`has_acquired`). If `seen` is None, the run
-    never read the thread, and may always write.
+    `head` is the thread's current metadata, and `has_acquired` says whether the run has written.
+    `seen` is the thread's version that the run last recorded, by reading or writing. It is None if
+    the run never read the thread; such a run may always write.
     """
     if head.writer == run_id or seen is None:
         return None
@@ -136,10 +136,10 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 
 
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the graph run that was resumed with the value `answer` may still be running.
+    """Return whether the run that stored the resume value `answer` may still be running.
 
-    That holds until the checkpoint's `writes` show a new interrupt or error. Writes may be stored
-    out of order, so they are compared by the sequence numbers (epochs) of their runs.
+    The run counts as ended once the checkpoint's `writes` include an interrupt or error from it or
+    from a later run. Run numbers (epochs) decide this, because writes may be stored out of order.
     """
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     return 0 < last_stop(writes) < answer.epoch
@@ -161,5 +161,5 @@ def last_stop(writes: Iterable[Write]) -> int:
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the graph was interrupted again after the run that `answer` resumed."""
+    """Return whether `writes` hold an interrupt from a later run than the resume value `answer`."""
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

@@ -22,10 +22,10 @@ Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 
 
 class OpenAnswer:
-    """Detects conflicts with an earlier, unfinished LangGraph run that resumed the same interrupt.
+    """The `Command(resume=...)` value of an earlier, unfinished run, kept to detect conflicts.
 
-    `value` is the earlier run's `Command(resume=...)` value. `is_binding` rejects any other value,
-    because the earlier run may still be alive and has saved steps that depend on its value.
+    If `is_binding` is True, a new run may resume the interrupt only with the same `value`, because
+    the earlier run may still be alive and has saved steps that depend on that value.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record the values that resumed `task`. Return any conflict with the other run's value."""
+        """Record the `answers` that resumed `task`. Return a reason to reject this run, or None."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

@@ -1,7 +1,7 @@
 """Tracks which graphs and nodes are running, through LangChain's callbacks.
 
-LangGraph tells a checkpointer neither that a node has ended nor that a run was cancelled. But
-graphs and nodes are chains, whose start and end LangChain reports, however they end.
+LangGraph does not tell a checkpointer when a node ends or a run is cancelled. LangChain does report
+the start and end of every graph and node (which it calls *chains*), even of a cancelled one.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ class ExactConnection(ABC):
         size: Callable[[bytes], int],
         request: Callable[[list[bytes]], Awaitable[Any]],
     ) -> dict[bytes, Any]:
-        """Send `request` for the keys in batches. Keys whose condition fails have no result."""
+        """Call `request` on batches of keys. The results omit writes whose version check failed."""
         results: dict[bytes, Any] = {}
         left: list[bytes] = []
 

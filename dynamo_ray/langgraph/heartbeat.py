@@ -1,7 +1,7 @@
-"""Heartbeats that show other processes that a resumed LangGraph run is still alive.
+"""Heartbeats, by which other processes can tell that a resumed LangGraph run is still alive.
 
-While it is alive, an attempt to resume the same interrupt with another value must wait. A run
-wrongly taken for dead is refused at its next write, so safety does not depend on timing.
+They keep other runs from resuming the same interrupt with a different value. Safety does not depend
+on timing: if a live run is mistaken for dead and replaced, its next write is refused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ INTERVAL_S, TIMEOUT_S = 1.0, 3.0
 
 
 def start(thread: Thread, run_id: str, is_working: Callable[[], bool]) -> Callable[[], object]:
-    """Write a heartbeat key periodically while `is_working`. Return a function to stop that."""
+    """Write the run's heartbeats while `is_working()` is True. Return a function to stop them."""
 
     async def beat() -> None:
         if not is_working():

@@ -1,4 +1,4 @@
-"""Encodes those values of LangGraph store items that JSON would alter or cannot represent."""
+"""Encodes the value of a LangGraph store item when JSON cannot represent it exactly."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Stores each LangGraph item in one linearizable key, and a very large value in extra chunk keys.
 
-Chunks ("pieces") are immutable, and invisible until the item refers to them. A chunk's key includes
-the item version that its put expects, so cleanup can tell whether that put can still succeed.
+A put first writes the immutable chunks ("pieces"), then replaces the item by compare-and-set. Each
+chunk's key names the version to be replaced, so cleanup can tell whether the put can still succeed.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class Items:
             await self._connection.renew_many(versions, stored_s, versions)
 
     async def _with_value(self, item: Stored) -> Stored | None:
-        """Decode an item's value. If the item is replaced meanwhile, return the new one."""
+        """Return `item` with its value loaded. If a write interferes, read the item again."""
         while pieces := item.pieces:
             found = await self._connection.get_many(pieces, lambda _: layout.PIECE_BYTES)
             if len(found) == len(pieces):
@@ -177,7 +177,7 @@ def _decode(key: bytes, found: ExactFound) -> Stored:
 
 
 def _encode(key: bytes, op: PutOp, old: Stored | None) -> tuple[bytes, dict[bytes, bytes]]:
-    """Encode an item. Return its record, and the chunks of a large value by key."""
+    """Return (encoded item, {chunk key: chunk}). Only an item with a large value has chunks."""
     now = datetime.fromtimestamp(runtime.wall_s(), UTC).isoformat()
     fields = {
         "format": FORMAT,

@@ -20,7 +20,7 @@ LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 class Page(NamedTuple):
     """A summary of a stored batch of old LangGraph checkpoints, parsed from the batch's key.
 
-    Batches are listed newest first, and each also summarises all older ones, so searches end early.
+    The `*_so_far` fields also cover all older batches, so a search knows when it can stop.
     """
 
     key: bytes
@@ -57,10 +57,10 @@ class ThreadKeys:
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
-        """Return the storage key for a batch of old checkpoints (`ids`), under the prefix `area`.
+        """Return the storage key for a batch of old checkpoints, under the prefix `area`.
 
-        So that readers can skip batches, the key encodes the range of `ids`, the batch's highest
-        sequence number (`last`), and a summary of all batches up to this one (`so_far`).
+        The key describes the batch, so that searches can skip it unread. It holds the range of the
+        checkpoint `ids`, the `last` sequence number, and `so_far`, which adds in all older batches.
         """
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
@@ -74,7 +74,7 @@ class ThreadKeys:
     def value(self, area: str, epoch: int, number: int) -> bytes:
         """Return the key prefix for the chunks of a large value.
 
-        Prefixes sort by the graph run that wrote the value (`epoch`), then by its `number` there.
+        `epoch` is the number of the run that wrote the value. Prefixes sort by (`epoch`, `number`).
         """
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
@@ -103,7 +103,7 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Parse the key of a large value's chunk into (graph run's number, value's number in it)."""
+    """Return the `epoch` and `number` that identify a large value, given the key of a chunk."""
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 

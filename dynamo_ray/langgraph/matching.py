@@ -36,7 +36,7 @@ def check_filter(fields: dict[Any, Any]) -> None:
 
 
 def matches_filter(value: dict[Any, Any], fields: dict[Any, Any]) -> bool:
-    """Return whether a dict matches a filter. Values that cannot be ordered do not match."""
+    """Return whether a dict matches a filter. `$gt` and the like are false on unorderable types."""
     return all(_matches(value.get(name), wanted) for name, wanted in fields.items())
 
 

@@ -51,7 +51,7 @@ _last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
 @dataclass
 class Waiting:
-    """A checkpoint or task writes queued for commit. Once committed, `entry` is the stored form."""
+    """An item in the commit queue. The commit replaces `entry` with the entry as it was stored."""
 
     entry: Entry
     is_direct: bool = False  # it comes from the program itself, and not from LangGraph
@@ -60,9 +60,9 @@ class Waiting:
 
 
 class GraphRun:
-    """Commits the writes of a graph invocation and its subgraphs, or of code outside any graph.
+    """Commits the writes of one run, usually an invocation of a graph and its subgraphs.
 
-    Python threads and asyncio tasks may share it. Once a commit has failed, all later ones fail.
+    Python threads and asyncio tasks may share a run. Once a commit has failed, all later ones fail.
     """
 
     def __init__(self, thread: Thread, turn: Turn | None) -> None:
@@ -105,7 +105,7 @@ class GraphRun:
         return self
 
     def follow(self, previous: GraphRun) -> None:
-        """Inherit the last checkpoint read by the `previous` run, as if this run had read it."""
+        """Treat the last checkpoint that the `previous` run read as if this run had read it too."""
         # `update_state` may read twice before it writes.
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
@@ -144,7 +144,7 @@ class GraphRun:
     def has_made(
         self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
     ) -> bool:
-        """Return whether this run created the checkpoint, rather than importing or rewriting it."""
+        """Return whether this run created the checkpoint. False for an import or an overwrite."""
         if (namespace, checkpoint_id) in self._known:
             return False
         is_child = parent is not None and (namespace, parent) in self._last_reads
@@ -169,23 +169,23 @@ class GraphRun:
     def offer_for_reuse(
         self, entry: CheckpointEntry, versions: Mapping[str, Any], small: Mapping[str, Typed]
     ) -> None:
-        """Cache a checkpoint's serialized channels, so that the next one reuses unchanged ones."""
+        """Cache a checkpoint's serialized values, to avoid serializing unchanged values again."""
         self._reusable[entry.namespace] = entry.id, dict(versions), Channels(small, entry.channels)
 
     def reusable(self, namespace: str, parent: str | None, versions: Mapping[str, Any]) -> Channels:
-        """Return the serialized values of the channels unchanged since the `parent` checkpoint.
+        """Return the serialized channel values that have not changed since checkpoint `parent`.
 
-        Only the parent qualifies, because two branches may give one version different values.
+        Other checkpoints are not used: on another branch, the same version may have another value.
         """
         checkpoint_id, old, channels = self._reusable.get(namespace, _NOTHING_REUSABLE)
         same = {name for name, version in versions.items() if version == old.get(name)}
         return channels.only(same if checkpoint_id == parent else ())
 
     def share_lists(self, draft: CheckpointEntry, lists: list[str]) -> CheckpointEntry:
-        """Shrink the checkpoint `draft` by referencing list items that its parent already stored.
+        """Shrink the checkpoint `draft` by referring to list items that its parent already stores.
 
-        Call this once per checkpoint, not per attempt to commit it: a write of an earlier attempt
-        may arrive late, so all attempts must write the same bytes to a key.
+        Do not call this again when retrying a commit. Every attempt must write the same bytes,
+        because a write from an earlier attempt may arrive late.
         """
         checkpoint_id, _, parent = self._reusable.get(draft.namespace, _NOTHING_REUSABLE)
         if checkpoint_id != draft.parent or not parent.large:
@@ -211,8 +211,7 @@ class GraphRun:
     def refuse(self, reason: Refusal) -> None:
         """Record a conflict, so that this graph run's later writes raise ThreadMovedOnError.
 
-        If the conflict is with a run in another process that resumed the same LangGraph interrupt,
-        the writes fail only if that run is still alive.
+        A conflicting resume value from another process is ignored if the run there has ended.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -316,7 +315,7 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Start or stop the heartbeat that tells other runs that this one resumes an interrupt."""
+        """Start or stop the heartbeat, which shows that this run is still resuming an interrupt."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -362,10 +361,9 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return the pending writes `drafts`, noting whether the first one is in history order.
+        """Return `drafts`, clearing `is_unordered` on the first if it is the newest checkpoint.
 
-        An imported or overwritten checkpoint may be older than the stored ones, so it starts out
-        flagged `is_unordered`. The flag is cleared here if it turns out to be the newest.
+        That flag is set on imported and overwritten checkpoints, which may belong earlier in time.
         """
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
@@ -402,10 +400,10 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether the writes `drafts` may commit although another writer changed the thread.
+        """Return whether `drafts` are safe to commit even though another run changed the thread.
 
-        Three kinds cannot conflict: a task's writes, a deliberate fork from an older checkpoint,
-        and an overwrite of a checkpoint that no other caller has overwritten meanwhile.
+        Each draft must be a task's writes, a deliberate fork from an older checkpoint, or an
+        overwrite of a checkpoint that nobody else has overwritten meanwhile.
         """
         for entry in drafts:
             if isinstance(entry, CheckpointEntry):
@@ -418,9 +416,9 @@ class GraphRun:
         return True
 
     async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether the new checkpoints' parents have survived any prune since they were read.
+        """Return False if a checkpoint in `drafts` has a parent that has since been pruned.
 
-        A checkpoint shares large values with its parent, and rebuilds delta channels from it.
+        A checkpoint needs its parent for shared large values, and to rebuild each `DeltaChannel`.
         """
         for entry in drafts:
             if not isinstance(entry, CheckpointEntry) or entry.parent is None:

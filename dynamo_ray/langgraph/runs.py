@@ -1,7 +1,7 @@
 """Determines which run of a graph made a checkpointer call, since LangGraph does not say.
 
-- During an invocation, the config holds LangGraph's `Runtime`. Its `stream_writer` lives as long as
-  the invocation, and its `control` is one object for the graph and all its subgraphs.
+- During an invocation, the config holds LangGraph's `Runtime`. `Runtime.stream_writer` identifies
+  the invocation, and `Runtime.control` links a graph with its subgraphs.
 - A call that a running graph node makes on its own LangGraph thread belongs to that node's run.
 - Outside a graph, as in `update_state`, a read and the writes that follow it in one `contextvars`
   context form a run, until other code in that context uses the thread.
@@ -49,7 +49,7 @@ class Invocation:
 
 @dataclass
 class Read:
-    """Links a checkpoint read outside a graph, as in `update_state`, to the writes that follow."""
+    """Remembers which run read a checkpoint outside a graph, so that later writes can join it."""
 
     run: GraphRun | None  # mutable, so that any copy of a `contextvars` context can clear it
 
@@ -98,7 +98,7 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the graph run that is reading a checkpoint, preceded by its parent run, if any.
+        """Return the runs to which a checkpoint read belongs: [run], or [enclosing run, run].
 
         Call this, like the other methods, in the `contextvars` context of the checkpointer call.
         """
@@ -190,7 +190,7 @@ def is_nested(configurable: Configurable) -> bool:
 
 
 def is_direct(config: RunnableConfig) -> bool:
-    """Return whether user code called the checkpointer. LangGraph's calls set `recursion_limit`."""
+    """Return whether the caller is user code, not LangGraph (which sets `recursion_limit`)."""
     return "recursion_limit" not in config
 
 

@@ -53,8 +53,8 @@ from dynamo_ray.langgraph.turn import Turn
 class DynamoRaySaver(BaseCheckpointSaver[Any]):
     """A LangGraph checkpointer that keeps threads in exact (linearizable) keys.
 
-    Of two runs that continue a thread at the same time, the second to write is refused with
-    ThreadMovedOnError. Both kinds of client serve synchronous and asynchronous graphs.
+    If two runs continue a thread at the same time, the second to write gets ThreadMovedOnError.
+    Synchronous and asynchronous graphs both work with either a Client or an AsyncClient.
 
     All keys begin with `prefix`. With `ttl_s`, a thread that this checkpointer creates expires that
     many seconds after its last change.
@@ -142,10 +142,10 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Prevent a graph run from reusing the answer that an earlier run got to an `interrupt()`.
+        """Handle a `Command(resume=...)` value that an earlier run left in the checkpoint `found`.
 
-        If another run may still be using that answer, `run` keeps it to detect a conflict later. An
-        answer that is outdated, or cannot be checked that way, is removed from checkpoint `found`.
+        If the earlier run may still be going, `run` remembers the value to detect conflicts. If the
+        value is outdated, or `run` could not detect a conflict, the value is removed from `found`.
         """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)

@@ -40,8 +40,8 @@ class DynamoRayStore(BaseStore):
     """A LangGraph store on exact (linearizable) keys, for a Client or an AsyncClient.
 
     All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
-    with a filter reads at most `max_scanned` items. There is no semantic search: a query is
-    ignored with a warning, or without one if `ignore_query` is True, or rejected if it is False.
+    with a filter reads at most `max_scanned` items. There is no semantic search, so a `query` is
+    ignored with a warning. `ignore_query=True` silences the warning, and False makes it an error.
     """
 
     supports_ttl = True

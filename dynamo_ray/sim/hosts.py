@@ -230,7 +230,7 @@ class NodeHost(Host):
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
-        """Share the membership view among members, as Ray actors would. Repeat until all are up."""
+        """Send the membership view to all members, repeatedly, until they have all started."""
         # This imitates actors/rejoining.py.
         if self.server is not server:
             return

@@ -147,7 +147,7 @@ class BackgroundLoop:
         return call.result()
 
     def finish(self, work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
-        """Run the coroutine `work` to close a client. Join the loop's thread if it is ending."""
+        """Run `work`, which closes a client. If the loop then shuts down, wait for its thread."""
         closing = self.begin(work)
         if not self.in_own_thread and closing.wait(timeout_s):
             self.join()
@@ -161,9 +161,9 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Wrap an asyncio `future` so that a thread can block on it. `user` is the calling client.
+        """Return a Call on which a thread of the client `user` can wait for an asyncio `future`.
 
-        Runs in the event loop. If `resume` is given, the thread waits for `resume(future)` instead.
+        Runs in the event loop. With `resume`, the Call's result is `await resume(future)` instead.
         """
 
         async def result() -> Any:

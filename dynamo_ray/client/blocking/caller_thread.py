@@ -1,7 +1,7 @@
 """Runs a multi-request call of the blocking client, such as `update`, in the caller's thread.
 
-AsyncClient's coroutine is reused, with request methods that block instead of suspending, so each
-request can take the blocking client's fast path (direct.py).
+The call runs the same code as in AsyncClient, but each request blocks the thread instead of
+awaiting a reply. This lets the requests take the blocking client's fast path (direct.py).
 """
 
 from __future__ import annotations

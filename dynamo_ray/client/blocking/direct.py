@@ -123,8 +123,8 @@ class DirectCalls:
     ) -> Written | None:
         """Send a put or delete (`row`) from this thread. Return its result, or None if not sent.
 
-        If the background event loop has to take over the write, it passes the write's future to the
-        async callback `resume`, which must return the key's new causal context.
+        If the background event loop has to finish the write, it awaits `resume(future)`, where
+        `future` is the pending write. `resume` must return the key's new causal context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))

@@ -451,7 +451,7 @@ class ExactKeys(ExactAddOns, Generic[V]):
     ) -> ExactResult | None:
         """Send the write `build(*args, **options)` from the calling thread, and return its result.
 
-        Returns None if the write was not applied, and must go through the background event loop.
+        None means that nothing was written, and the caller must use the background loop instead.
         """
         direct = self._client._direct()
         if direct is None:

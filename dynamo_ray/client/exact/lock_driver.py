@@ -1,7 +1,7 @@
 """Acquires, renews and releases a distributed lock (core/client/lock.py) in a separate task.
 
-Cancelling the caller therefore never interrupts a write to the lock's key. Without the outcome of
-that write, the lock could not be released.
+The separate task lets a write to the lock's key finish even if the caller is cancelled. This
+matters because releasing the lock needs the outcome of that write.
 """
 
 from __future__ import annotations

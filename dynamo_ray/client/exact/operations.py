@@ -64,7 +64,7 @@ class ExactGets(GetOperations):
 
 
 class OpenIds:
-    """A context manager that reserves deduplication ids for linearizable writes until it exits."""
+    """Reserves `count` write ids during a `with` block. Nodes detect resent writes by these ids."""
 
     __slots__ = ("_client", "_ids")
 

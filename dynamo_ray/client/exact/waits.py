@@ -1,7 +1,7 @@
 """Does the I/O for `exact.wait`, which waits for a key to change (logic: core/client/waits.py).
 
-Long polls use a dedicated connection, closed shortly after the last wait. A blocking client's
-thread could take over a shared connection and leave poll replies unread (single_requests.py).
+Long polls have their own connection, which closes shortly after the last wait. A shared connection
+may be lent to a blocking thread (single_requests.py), which would leave the polls' replies unread.
 """
 
 from __future__ import annotations

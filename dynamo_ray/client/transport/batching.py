@@ -72,8 +72,8 @@ class BatchSender(Protocol):
     ) -> None:
         """Send a batch of operations (`columns`) as one request; pass the reply to `on_answer`.
 
-        `since` is when they were submitted, and `weight` is their estimated size in bytes.
-        `awaits(i)` returns whether the caller of operation i is still waiting.
+        The operations were submitted at time `since`, and take about `weight` bytes. `awaits(i)`
+        returns whether the caller of operation i is still waiting.
         """
 
     def begin_burst(self) -> None:

@@ -59,8 +59,8 @@ OpenChannel = Callable[[MemberRecord], Channel]
 class Channels:
     """A client's connections (channels) to coordinators, and the order in which to try them.
 
-    The client connects to all coordinators, unless the cluster spans machines and `ring` is given
-    (a function that returns the hash ring). Then core/client/locality.py chooses a subset.
+    By default, the client connects to all coordinators. If the cluster spans machines and `ring()`
+    supplies the hash ring, it connects only to those that core/client/locality.py chooses.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class Channels:
             self.update()
 
     def on_operations(self, count: int) -> None:
-        """Track the request rate. A busy client routes requests to machines that hold the key."""
+        """Count operations, to decide whether the client is busy enough to route them by key."""
         if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
             self.update()
 
@@ -195,9 +195,9 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the longest recent ping time to a coordinator's zone, for the failover timeout.
+        """Return the longest recent ping time to the zone of `channel`. Used to fail over sooner.
 
-        Returns infinity (no fast failover) if that is unknown or another coordinator is unhealthy.
+        Returns infinity if the time is unknown, or if a different coordinator is unhealthy.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
@@ -229,7 +229,7 @@ class Channels:
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
-        """Return a lightly loaded coordinator's channel; None if any coordinator is unhealthy."""
+        """Pick a lightly loaded channel. Return None unless all coordinators are healthy."""
         for tier in () if self._unhealthy else (self._near, self._far):
             if channels := [channel for channel in tier if channel.connected]:
                 return self._by_load(channels, self._turn + 1)[0]

@@ -59,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return the seconds to wait for a coordinator's reply before pinging it, and for the pong."""
+    """Return how long a reply may take before the client pings. The ping has the same time-out."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
@@ -119,10 +119,11 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
 async def ask_preferred(
     pool: Pool, subject: bytes, request: Any, left_s: float, too_old: list[Channel]
 ) -> tuple[Any, bool]:
-    """Send a request to a healthy coordinator, chosen by rendezvous hash of the id `subject`.
+    """Send a request to a coordinator, chosen so that the same `subject` gets the same one.
 
-    Returns (reply or None, whether the request may have run). A coordinator that does not know the
-    message type is added to `too_old`. Later calls avoid such coordinators, and failed ones.
+    The choice is by rendezvous hash, prefers healthy coordinators, and skips those in `too_old`. A
+    coordinator is added to that list if it does not know the message type. Returns (reply or None,
+    whether the request may have run).
     """
     channels = pool.channels
     pool.ordered()  # lets coordinators that have recovered count as healthy again

@@ -1,7 +1,7 @@
 """A client's fast path for sending each operation to a coordinator on a machine that has its key.
 
-Such routing spreads operations over many coordinators, so batches would be too small to pay off.
-The C extension instead pipelines single operations, until a coordinator has enough to batch them.
+With operations spread over many coordinators, batches would be too small to pay off. So the C
+extension pipelines single operations. They are batched once a coordinator's pipeline fills up.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return a C sender with which the calling thread can send `key` itself, or None."""
+        """Return the C sender for `key` if blocking threads may use its socket now, else None."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -63,9 +63,9 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return a C sender that blocking calls can use from their own thread, or None.
+        """Return the C sender whose socket should next be lent to blocking threads, or None.
 
-        It is opened to the coordinator of the last key for which `lent_for` found no sender.
+        This is the sender that the last unsuccessful call of `lent_for` was looking for.
         """
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)

@@ -166,7 +166,7 @@ class Session:
     async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
         """Open a second connection to a coordinator, or return None if that fails.
 
-        The caller must close it before it opens another one.
+        Close the returned connection before calling this method again.
         """
         self._second_peer = peer = self._peer(coordinator.address)
         if await peer.wait_connected(timeout_s):

@@ -60,10 +60,9 @@ _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
 
 
 def share_session(shared: SharedSession) -> SharedSession:
-    """Return the session that a newly connected client should use.
+    """Return the event loop's existing session with the same cluster as `shared`, a new session.
 
-    This is the event loop's existing session with the same cluster, if there is one. Otherwise it
-    is the client's own session `shared`, which later clients will then reuse.
+    If there is none, register `shared` for later clients to reuse, and return it.
     """
     key = _key(shared)
     known = _sessions.get(key)

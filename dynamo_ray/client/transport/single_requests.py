@@ -1,8 +1,8 @@
 """The client's fast path: the C extension sends an operation unbatched if no other is in flight.
 
-Callers in the event loop get a future. Blocking callers (direct.py) send and receive in their own
-threads, on a connection that the event loop lends them until it needs the connection again. A
-client that picks coordinators by key also sends concurrent operations this way (keyed_senders.py).
+Asynchronous callers get a future. Blocking callers (direct.py) borrow a connection from the event
+loop, and send and receive in their own threads. If the client routes operations by key, concurrent
+operations take the fast path too (keyed_senders.py).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ UNUSED_S = 0.5  # stop lending if no caller has used the socket for this long
 
 
 class SingleRequests:
-    """Decides when, and on which connection, the C extension sends operations without batching."""
+    """Manages the fast path, on which the C extension sends operations without batching them."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Lend an idle socket to synchronous callers that want to bypass the event loop."""
+        """Let blocking calls use an idle socket in their own threads, bypassing the event loop."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
@@ -83,7 +83,7 @@ class SingleRequests:
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
-        """Move all sockets lent to blocking callers, with pending requests, back to the loop."""
+        """Return all lent sockets to the event loop, which finishes their pending requests."""
         for connection in tuple(self._channels):
             connection.reclaim()
 

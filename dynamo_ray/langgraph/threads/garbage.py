@@ -1,8 +1,8 @@
 """Pure functions that decide which stored data of a LangGraph thread can be deleted.
 
-Callers must list the thread's keys *before* they read its root record (`head`). That record says
-which graph run may write, and under which key prefixes. Run numbers and prefixes are never reused,
-so a key that is found to be unused stays unused, and no decision depends on a clock.
+Callers must list the thread's keys *before* they read its root record (`head`), which names the run
+and the key prefixes that are in use. Run numbers and prefixes are never reused, so a listed key
+that is unused according to `head` stays unused forever. No decision depends on a clock.
 """
 
 from __future__ import annotations
@@ -66,10 +66,10 @@ def latest_only(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def survivors(entries: Sequence[Entry], keeps: Callable[[CheckpointEntry], bool]) -> list[Entry]:
-    """Prune a LangGraph thread's history to the checkpoints that `keeps` selects and their writes.
+    """Return the log entries that survive a prune, in their original order.
 
-    LangGraph rebuilds a `DeltaChannel` by replaying the writes of earlier checkpoints, so those
-    checkpoints survive too, hidden from users by `is_hidden`. The entries keep their order.
+    These are the checkpoints that `keeps` selects, with their writes. Ancestors that LangGraph
+    needs to rebuild a `DeltaChannel` survive too, but are hidden from users (`is_hidden`).
     """
     checkpoints = {
         (entry.namespace, entry.id): entry

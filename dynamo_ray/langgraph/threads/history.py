@@ -44,7 +44,7 @@ def config_of(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableCon
 async def select(
     snapshot: Snapshot, namespace: str, checkpoint_id: str | None
 ) -> CheckpointEntry | None:
-    """Return the checkpoint with this id, or without an id the latest."""
+    """Return the checkpoint with this id. If no id is given, return the latest checkpoint."""
     entry = await (snapshot.find(namespace, checkpoint_id) if checkpoint_id else snapshot.latest())
     return None if entry is None or entry.is_hidden else entry
 

@@ -16,9 +16,9 @@ Rank = tuple[str, int]  # an id, and how many places after it
 
 
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
-    """Return whether importing or overwriting checkpoint `entry` makes it its thread's latest.
+    """Return whether `entry`, an imported or overwritten checkpoint, becomes the latest one.
 
-    `stored` holds existing checkpoint ids; only `entry.id` and `entry.parent` are looked up.
+    `stored` must contain `entry.id` and `entry.parent` if those checkpoints already exist.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -11,11 +11,11 @@ FIRST_KEYS, GROWTH = 32, 8
 
 
 class PageListing:
-    """A cursor over a LangGraph thread's old checkpoints, which are stored several to a key.
+    """A cursor over the keys that store a LangGraph thread's old checkpoints, one batch per key.
 
     To advance it, list up to `limit` keys that start with `prefix` and sort after `after`, and pass
-    them to `add`. `last` and `highest` are upper bounds for the sequence numbers and the ids of the
-    remaining checkpoints. A `namespace` of None selects all checkpoint namespaces.
+    them to `add`. No remaining checkpoint has a sequence number above `last` or an id above
+    `highest`. A `namespace` of None selects all checkpoint namespaces.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -36,10 +36,7 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Advance the cursor past `listed`, keys that each store a batch of checkpoints.
-
-        Returns the batches that are committed.
-        """
+        """Advance past the keys `listed`. Return a Page for each key whose batch is committed."""
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

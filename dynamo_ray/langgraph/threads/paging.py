@@ -1,9 +1,9 @@
 """Pure functions that spread a LangGraph thread's checkpoint log over several keys.
 
-New entries go into one mutable record, the *head*. Each commit first moves older entries from a
-full head to immutable keys, the *pages*. This depends only on the head, so concurrent writers
-produce identical pages, and the next commit reuses those of an interrupted writer. The limits below
-are therefore part of the stored format.
+New entries go into one mutable record, the *head*. If the head is full, a commit first moves older
+entries to immutable keys, the *pages*. Pages are computed from the head alone, so writers that race
+or retry always store identical pages. For that, all releases must use the same limits, so the
+constants below are part of the stored format.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
 def batches(
     items: Iterable[T], size: Callable[[T], int], full_bytes: int, max_count: int | None = None
 ) -> list[list[T]]:
-    """Split `items` into lists, each of which ends once it has `full_bytes` or `max_count`."""
+    """Split `items` into batches. A batch ends on reaching `full_bytes` or `max_count` items."""
     found: list[list[T]] = []
     total = 0
     for item in items:

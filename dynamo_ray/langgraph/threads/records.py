@@ -59,7 +59,7 @@ class CheckpointEntry(NamedTuple):
 
 
 class WritesEntry(NamedTuple):
-    """The writes that one task has added to the checkpoint `id` in one call."""
+    """A log entry for one `put_writes` call: the output of a task at the checkpoint `id`."""
 
     number: int
     namespace: str
@@ -74,7 +74,7 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """A summary of a thread's older history: batch count, highest checkpoint id and log index."""
+    """The count of a thread's archived batches, and their highest checkpoint id and log index."""
 
     total: int = 0
     highest_id: str = ""
@@ -146,7 +146,7 @@ def length_of(body: Body) -> int:
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body], **fields: Any) -> Entry:
-    """Copy a log entry with new `fields`, applying `change` to each value or blob reference."""
+    """Copy a log entry, replacing each serialized value with `change(value)`; set `fields` too."""
     if isinstance(entry, WritesEntry):
         return entry._replace(body=change(entry.body), **fields)
     channels = {name: change(body) for name, body in entry.channels.items()}
@@ -239,7 +239,7 @@ def _fields_of(entry: Entry) -> tuple[Any, ...]:
 
 
 def _entry_from(fields: tuple[Any, ...]) -> Entry:
-    """Decode a checkpoint entry or a writes entry, which differ in their number of fields."""
+    """Decode a CheckpointEntry or a WritesEntry. The number of fields tells which it is."""
     entry: Entry
     if len(fields) == len(WritesEntry._fields):
         entry = WritesEntry(*fields)

@@ -117,9 +117,10 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Store a LangGraph thread's new history, hidden from readers and garbage collection.
+        """Store a LangGraph thread's new history. Readers do not see it until `switch` is called.
 
-        `pages` holds the keys and values to write, and `head` is the metadata for `switch`.
+        `pages` holds the keys and values to write, and `head` is the thread's future metadata.
+        Garbage collection leaves the staged keys alone.
         """
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)

@@ -43,7 +43,7 @@ def checkpoint_entry(
     """Serialize a LangGraph checkpoint, reusing the already serialized channels in `unchanged`.
 
     Returns (the record to store, the small channel values, the names of changed channels that hold
-    long lists). Such a list may share a prefix with its value in the parent checkpoint.
+    long lists). Those lists are the candidates for sharing chunks with the parent (splitting.py).
     """
     values = checkpoint["channel_values"]
     small: dict[str, Typed] = {}
@@ -111,7 +111,7 @@ def is_same(serde: SerializerProtocol, stored: Typed, value: Any) -> bool:
 
 
 class Decoder:
-    """Deserializes checkpoints and task writes, once `Snapshot.load` has fetched large values."""
+    """Deserializes checkpoints and writes. First fetch their large values with `Snapshot.load`."""
 
     def __init__(self, serde: SerializerProtocol, snapshot: Snapshot) -> None:
         self._serde, self._snapshot = serde, snapshot

@@ -54,7 +54,7 @@ class Snapshot:
         self._add(entry for entry in head.entries if namespace in (None, entry.namespace))
 
     async def latest(self) -> CheckpointEntry | None:
-        """Return the newest checkpoint by history order, not by time-based id, or None."""
+        """Return the last checkpoint in the history, or None. It need not have the highest id."""
         visible = [one for one in self._checkpoints.values() if not one.is_hidden]
         found = visible if visible and not self._has_read_pages else await self._older_in_log(1)
         last = max(found, key=lambda one: one.number, default=None)
@@ -105,7 +105,7 @@ class Snapshot:
     async def find(
         self, namespace: str, checkpoint_id: str, reads_ahead: bool = False
     ) -> CheckpointEntry | None:
-        """Return a checkpoint by id, even a deleted one that is kept for its descendants."""
+        """Return the checkpoint with this id, or None. Also finds those that a prune has hidden."""
         await self.fetch([checkpoint_id], reads_ahead)
         return self._checkpoints.get((namespace, checkpoint_id))
 
@@ -126,7 +126,7 @@ class Snapshot:
         await self._read(pages)
 
     def writes_of(self, checkpoint: CheckpointEntry) -> list[WritesEntry]:
-        """Return the writes of a checkpoint that has been fetched, in the order of the log."""
+        """Return the checkpoint's writes in commit order. The checkpoint must be fetched first."""
         writes = self._writes.get((checkpoint.namespace, checkpoint.id), [])
         return sorted(writes, key=lambda entry: entry.number)
 
@@ -137,7 +137,7 @@ class Snapshot:
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
-        """Fetch and cache the separately stored values that `bodies` refer to; evict all others."""
+        """Fetch the large values that `bodies` refer to, and keep only those in the cache."""
         wanted = set(references(bodies))
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area

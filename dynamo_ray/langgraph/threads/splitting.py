@@ -1,8 +1,8 @@
 """Splits a long serialized list into chunks, so that checkpoints can share the unchanged ones.
 
 Chunk sizes are powers of two, longest first. A list of n bytes has O(log n) chunks. As it grows,
-each byte is stored O(log n) times. Chunks are compared as bytes, so no edit is missed. A checkpoint
-lists all its chunks and uses each in full, so it needs no ancestor and keeps no removed item.
+each byte is stored O(log n) times. A chunk is reused only if all its bytes are unchanged, so
+removed items are not kept. A checkpoint names all its chunks, so reading it needs no ancestor.
 
 Readers only concatenate the chunks, so the limits below are not part of the stored format.
 """
@@ -35,8 +35,8 @@ def split_lists(
 ) -> dict[str, Body]:
     """Return `channels` with lists split into chunks, reusing the `parent` checkpoint's chunks.
 
-    Storing new chunks costs an extra request. So appended items stay inline in the checkpoint while
-    they fit, unless this commit makes that request anyway (`writes_page`).
+    To save a request, a few appended items are stored in the checkpoint itself, not in a new chunk.
+    If `writes_page` is True, the commit makes that request anyway, so chunks are preferred.
     """
     names = [name for name, body in channels.items() if isinstance(body, SplitValue)]
     names += [name for name in lists if name in parent]
@@ -83,7 +83,7 @@ def _part_size(left: int) -> int:
 
 
 def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
-    """Return (chunks, digests) for the leading chunks of `old` that are unchanged in `rest`."""
+    """Return the chunks of `old` with which the new bytes `rest` begin, and their digests."""
     if not isinstance(old, SplitValue):
         return [], []
     count = 0

@@ -46,7 +46,7 @@ def random_name() -> str:
 
 
 class Thread:
-    """Reads and writes one LangGraph thread (conversation). `ttl_s` is its TTL if it is new."""
+    """Reads and writes one LangGraph thread (conversation). `ttl_s` applies only to a new one."""
 
     def __init__(
         self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
@@ -85,8 +85,9 @@ class Thread:
     ) -> State:
         """Atomically update a LangGraph thread by compare-and-set, and return its latest state.
 
-        `change` edits the thread's main record; the large `values` are stored first. Callers must
-        look for their change in the result, as a retry can conflict with its own first attempt.
+        The large `values` are stored first, then the main record as edited by `change`. A conflict
+        raises no error, because a resent write can conflict with its own first attempt. Callers
+        must check whether the returned state includes their change.
         """
         flushed, items = paging.flush(state.head, self.keys) if state.is_full else (state.head, {})
         head = change(flushed)
@@ -137,7 +138,10 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete an empty, unused thread, whose garbage must already be gone. True if deleted."""
+        """Delete the thread if it is empty and unused, and return whether it was deleted.
+
+        The caller must collect the thread's garbage first.
+        """
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:
             return False

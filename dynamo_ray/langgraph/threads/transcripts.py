@@ -1,7 +1,7 @@
 """Rebuilds the full message history of a LangGraph `TranscriptChannel` for each checkpoint.
 
-In its first run, such a channel gives the checkpointer only the new messages, but LangGraph needs
-the full list to restore it. A restored channel supplies full lists itself.
+A new `TranscriptChannel` gives the checkpointer only the added messages, yet can be restored only
+from the full list. Once restored from a checkpoint, the channel supplies full lists itself.
 """
 
 from __future__ import annotations

@@ -269,8 +269,8 @@ class History:
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
         """Return vector clocks that together cover all writes of `key` that have not been lost.
 
-        These are the writes in the nodes' `states`, and those removed by garbage collection. A
-        collection counts only if none of the versions that it kept has been lost since.
+        These are the writes in the nodes' `states`, and those removed by garbage collection. But if
+        a version that survived a collection was lost later, that collection is ignored.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
@@ -313,9 +313,9 @@ class History:
             del self.known_at[where]
 
     def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
-        """After `node` lost its unsynced writes, stop expecting it to hold them.
+        """Stop expecting `node` to hold the writes that it lost because they were not fsynced.
 
-        `kept` are the {key: state} maps that survived. Writes in any of them are still expected.
+        A write counts as lost if none of the {key: state} maps in `kept` includes it.
         """
         for (name, key), numbers in self.known_at.items():
             if name == node:
@@ -336,9 +336,9 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that a put overwrote exactly the versions that its causal context calls for.
+        """Check that the put `minted` replaced exactly the versions that it should have.
 
-        `minted` describes the put, and `seen` is the key's state before it (rule put-modes).
+        The put's context decides which (rule put-modes). `seen` is the key's state before the put.
         """
         known: set[Dot] = set()
         if minted.context is None:

@@ -564,9 +564,10 @@ class _Shrinker:
 
 
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return an unconditional put or delete that recreates the key's state after `operation`.
+    """Return an unconditional put or delete that leaves the key as `operation` left it.
 
-    Returns None if its reply hides that state. With `may_vanish`, an unknown TTL may end any time.
+    Returns None if the reply does not reveal the key's value. If `may_vanish` is True, a value
+    whose TTL is unknown may expire at any time.
     """
     is_put = operation.kind is Kind.PUT and operation.end is Outcome.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is Outcome.DONE
@@ -584,10 +585,10 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
 
 
 def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
-    """Return the operations `answers`, plus optional writes that could explain their replies.
+    """Return the operations `answers`, plus made-up writes that other clients could have sent.
 
-    The added writes stand for all other clients, and may take effect at any time or never. If the
-    result is still not linearizable, the replies in `answers` contradict each other.
+    Each made-up write may take effect at any time, or never. If even this history is not
+    linearizable, the replies in `answers` contradict each other.
     """
     values = {one.shown for one in answers} | {one.expected for one in answers}
     values |= {b"0", b"no number"}

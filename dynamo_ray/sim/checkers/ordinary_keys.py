@@ -313,7 +313,7 @@ def expired_hidden(oracle: Oracle) -> Iterable[str]:
 
 
 def nothing_revived(oracle: Oracle) -> Iterable[str]:
-    """Check that no deleted value reappears once its tombstone is removed (rule joint-removal)."""
+    """Check rule joint-removal: a deleted value must not return after its tombstone is purged."""
     for where, key, state, at in _observed_at(oracle.history):
         of = oracle.of(key)
         for reaped in of.reaped:
@@ -362,7 +362,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
-    """Return whether the version `minted` is covered by `observed` or by any node's log."""
+    """Return whether the clock of `observed`, or of any logged state, covers version `minted`."""
     # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
     # context, the retry replaces only what the next node holds (rule put-modes).
     logged = (event.state for event in oracle.history.states.get(minted.key, ()))

@@ -122,9 +122,9 @@ class PageChecker:
                     yield write
 
     def _is_live(self, oracle: KeyOracle, dot: Dot, page: PageRequest, throughout: bool) -> bool:
-        """Return whether the version `dot` was neither a tombstone nor expired during a query.
+        """Return whether version `dot` held an unexpired value at some time in the request `page`.
 
-        With `throughout`, that must hold for the whole request `page`; otherwise for any moment.
+        With `throughout`, the value must stay unexpired until the request ends.
         """
         minted = oracle.mints[dot]
         if self._oracle.writes[minted.write].value is None:

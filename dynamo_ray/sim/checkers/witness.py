@@ -67,7 +67,7 @@ class Witness:
 
     @property
     def kept(self) -> dict[bytes, bytes]:
-        """The {key: state} data that this node's durability setting guarantees to preserve."""
+        """The data that this node must not lose under its durability setting, as {key: state}."""
         durability = self._host.cluster.durability
         if not durability.survives_process:
             return {key: state for of in self._host.replica.maps for key, state in of.items()}
@@ -226,7 +226,7 @@ class Witness:
         self._is_intact = self._is_intact and cut_back
 
     def on_snapshot_slice(self, partition: int) -> None:
-        """Record a partition's data during a snapshot, as a restart may validly bring it back."""
+        """Record a partition's data as it enters a snapshot, because a restart may restore it."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._host.cluster.durability.survives_process:
             states, q = self._host.replica.maps[partition], self._host.settings.partitions
@@ -274,7 +274,7 @@ class Witness:
             host.violation("hints", text)
 
     def _check_handed_over(self, row: LogRow, held: bytes | None) -> None:
-        """Check that this node deleted its copy `held` of a key only after an owner fsynced it."""
+        """Check that an owner has fsynced `held`, the copy of a key that this node is deleting."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         owners = [one for one in nodes if one is not host and one.id in ids]
@@ -291,7 +291,7 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the hinted-handoff copy of `key` that this node stored before becoming an owner.
+        """Return the state of `key` that this node, now an owner, once stored for hinted handoff.
 
         Returns None if the node does not own the key, or has already handed that state off.
         """
@@ -400,9 +400,9 @@ def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> boo
 
 
 def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return a key's fsynced state, without versions and clock entries garbage-collected since.
+    """Return `synced`, a key's last fsynced state, minus what was garbage-collected afterwards.
 
-    `synced` is the last fsynced state, and `logged` the last logged. Returns None if none remains.
+    `logged` is the key's latest state in the log. Returns None if everything was collected.
     """
     # A node deletes either a whole key or some writer ids from its clock. Writer ids are never
     # reused, so a writer id that is missing from `logged` must have been deleted.

@@ -1,7 +1,7 @@
 """A simulated operator, who adds, removes and replaces nodes by sending commands to running nodes.
 
-The operator periodically plans the outstanding transfers from the view of a random node. This
-tests how the cluster handles commands that are based on stale views or that overlap earlier ones.
+At intervals, the operator picks a random node, and requests the transfers that would balance the
+ring as that node sees it. This tests commands that rest on stale views or overlap earlier commands.
 """
 
 from __future__ import annotations

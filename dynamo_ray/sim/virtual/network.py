@@ -91,7 +91,7 @@ class Network:
             end.lose(ConnectionResetError("connection reset"), self.delay_s())
 
     def drop_output(self, process: Process) -> None:
-        """Reset a random half of the connections of an exiting process, losing data in flight.
+        """Reset each connection of an exiting process with a 50 % chance, losing data in flight.
 
         This imitates TCP, which resets a connection if its socket is closed with unread data.
         """

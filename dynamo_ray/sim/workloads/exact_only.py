@@ -1,7 +1,7 @@
-"""A short simulated run with exact keys only, on the C path, for checking many seeds.
+"""A short simulated run with exact keys only, which uses the C extension. Suits many seeds.
 
-All clients call at about the same moments, so that few operations cause many conflicts. They move
-from one group of keys to the next, and return to a group while its garbage is being collected.
+The clients send their operations at almost the same moments, to provoke conflicts. They move from
+one group of keys to the next, and return to a group while its garbage is being collected.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ContendedWorkload(ExactWorkload):
 
 
 class ExactRun(Run):
-    """A run without ordinary keys. It counts bulk rounds in C, expiries and removed tombstones."""
+    """A run with exact keys only. Counts expiries, purged tombstones and Paxos rounds run in C."""
 
     exact_workload = ContendedWorkload
 
