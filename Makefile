@@ -14,7 +14,7 @@ extended := -m 'extended and not (ray or slow)'
 simulations := tests/sim tests/core/exact $(wildcard tests/*/sim)
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
 on_ray := RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow'
-first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_without_running_ray
+first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_start_ray_themselves
 c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12

@@ -44,7 +44,7 @@ def is_alive(pid: int) -> bool:
 
 
 @HOW
-def test_leftover_process_fails_run_and_is_killed(tmp_path: Path, how: tuple[str, ...]) -> None:
+def test_pytest_reports_and_kills_leaked_processes(tmp_path: Path, how: tuple[str, ...]) -> None:
     """Both a leaked child and a detached daemon fail the run and are killed."""
     done = run(
         tmp_path,
@@ -205,7 +205,7 @@ def test_slow_test_fails_at_timeout(tmp_path: Path) -> None:
 
 
 @HOW
-def test_interrupts_work_even_if_shell_ignores_them(tmp_path: Path, how: tuple[str, ...]) -> None:
+def test_sigint_reaches_tests_run_as_a_background_job(tmp_path: Path, how: tuple[str, ...]) -> None:
     """SIGINT reaches tests and their children even in a background job, as in `make test &`."""
     done = run(
         tmp_path,

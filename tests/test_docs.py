@@ -323,7 +323,7 @@ def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
 
 
 @pytest.mark.ray
-def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> None:
+def test_readme_snippets_run_as_printed_and_start_ray_themselves(tmp_path: Path) -> None:
     """The README snippets run in a fresh interpreter, where they start and stop Ray themselves."""
     source = tmp_path / "snippets.py"
     source.write_text(program("README.md"), "utf-8")
@@ -476,7 +476,7 @@ def test_kuberay_manifest_has_required_settings() -> None:
         assert spec["containers"][0]["volumeMounts"][0]["mountPath"] == DATA
 
 
-def test_kuberay_manifest_has_ray_settings_of_cluster_file() -> None:
+def test_kuberay_manifest_sets_the_same_ray_variables_as_cluster_yaml() -> None:
     given = yaml.safe_load((ROOT / "cluster.yaml").read_text("utf-8"))
     asked = settings_of(given["worker_start_ray_commands"][-1]) - {"RAY_AUTH_MODE=token"}
     for spec in pods():

@@ -121,7 +121,7 @@ def test_bulk_write_counts_all_rejected_items_but_keeps_details_of_only_a_few(
     assert (tally.refused, len(tally.refusals)) == (10, 3)
 
 
-def test_unexpected_error_of_client_is_raised() -> None:
+def test_bulk_write_propagates_an_unexpected_error_from_put_many() -> None:
     class Broken(Recording):
         async def put_many(self, *args: Any, **named: Any) -> None:
             raise RuntimeError("gone")

@@ -59,7 +59,7 @@ def test_long_lists_are_packed_like_msgpack_and_read_back(count: int) -> None:
 
 
 @pytest.mark.parametrize("wrong", [object(), 2**64, {1, 2}, "\ud800", [[object()]]])
-def test_unpackable_value_raises_same_error_as_msgpack(wrong: Any) -> None:
+def test_packing_an_unserializable_value_raises_the_same_error_as_msgpack(wrong: Any) -> None:
     with pytest.raises(Exception) as expected:
         msgpack.packb([1, wrong])
     with pytest.raises(expected.type):

@@ -204,7 +204,7 @@ def test_failed_gets_do_not_change_the_estimated_bytes_per_key() -> None:
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
-def test_batch_gets_still_work_after_misses_decay_the_average_value_size_to_zero(
+def test_batch_gets_still_work_after_the_estimated_value_size_has_fallen_to_zero(
     is_exact: bool,
 ) -> None:
     """2,000 misses decay the average value size to a subnormal number and then to 0."""

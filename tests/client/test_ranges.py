@@ -40,7 +40,7 @@ class FakeStore:
 
 
 @pytest.mark.parametrize("limit", [1, 2, 7, None])
-def test_prefix_search_past_many_deleted_keys_needs_few_pages(
+def test_prefix_search_needs_few_requests_to_skip_many_deleted_keys(
     monkeypatch: pytest.MonkeyPatch, limit: int | None
 ) -> None:
     held = FakeStore()

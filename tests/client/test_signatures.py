@@ -41,7 +41,7 @@ def test_sync_method_has_same_parameters_as_coroutine(client: type, name: str) -
 
 
 @pytest.mark.parametrize(("client", "name"), METHODS)
-def test_help_shows_sync_method_under_its_own_class(client: type, name: str) -> None:
+def test_help_shows_sync_methods_as_members_of_the_sync_class(client: type, name: str) -> None:
     shown = getattr(client, name)
     owner = next(one for one in client.__mro__ if name in vars(one))
     assert shown.__doc__ and shown.__module__ == owner.__module__

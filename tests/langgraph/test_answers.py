@@ -192,7 +192,7 @@ def test_pending_checkpoints_are_saved_at_unlock_even_after_another_run_failed_t
     in_virtual_time(scenario)
 
 
-def test_subgraph_state_does_not_leak_between_graph_runs_given_the_same_control_argument(
+def test_subgraph_state_does_not_leak_between_graph_runs_that_share_a_runcontrol_object(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -221,7 +221,7 @@ def test_subgraph_state_does_not_leak_between_graph_runs_given_the_same_control_
     in_virtual_time(scenario)
 
 
-def test_concurrent_graph_runs_on_one_thread_conflict_even_if_given_the_same_control_argument(
+def test_concurrent_graph_runs_on_one_thread_conflict_even_if_they_share_a_runcontrol_object(
     in_virtual_time,
 ):
     async def scenario(saver):

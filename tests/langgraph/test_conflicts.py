@@ -124,7 +124,7 @@ def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_n
 
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", uuid.UUID(int=7)], ids=["str", "UUID"])
-def test_refused_run_stores_nothing_in_the_checkpoints_of_a_stateful_subgraph(
+def test_run_that_loses_a_conflict_stores_nothing_in_the_checkpoints_of_its_subgraph(
     saver, durability, thread_id
 ):
     def graph_of(saver, word):
@@ -212,7 +212,7 @@ def test_each_of_several_interrupts_in_a_graph_node_gets_its_own_resume_value(sa
 
 @pytest.mark.parametrize("memory", [None, True])
 @pytest.mark.parametrize("durability", DURABILITIES)
-def test_parallel_subgraphs_of_one_run_do_not_refuse_each_other(saver, durability, memory):
+def test_parallel_subgraphs_of_one_run_do_not_conflict(saver, durability, memory):
     builder = StateGraph(Log)
     for name in "abcd":
         builder.add_node(name, chain(memory, name, name)).add_edge(START, name)
@@ -235,7 +235,7 @@ def test_time_travel_forks_from_an_old_checkpoint(saver):
     assert graph.invoke(None, stale) == graph.get_state(on()).values
 
 
-def test_run_can_put_writes_to_a_checkpoint_that_it_found_by_listing(saver):
+def test_graph_node_can_call_put_writes_on_a_checkpoint_returned_by_list(saver):
     """A subgraph that is replayed finds its checkpoint with `list`."""
     saver.put(on(checkpoint_ns="sub"), checkpoint_of(), {}, {})
 
@@ -248,7 +248,7 @@ def test_run_can_put_writes_to_a_checkpoint_that_it_found_by_listing(saver):
     assert saver.get_tuple(on(checkpoint_ns="sub")).pending_writes == [("task", "x", 1)]
 
 
-def test_task_writes_are_stored_after_their_checkpoint_so_a_failed_run_leaves_none(saver):
+def test_task_results_are_never_stored_before_their_checkpoint(saver):
     """With the default durability, nodes finish while earlier checkpoints are still being put."""
     ran = threading.Event()
 

@@ -59,7 +59,7 @@ DELETED = Head("t", "other values", "other pages")
         (EMPTY, grown(acquired(DELETED, "rival"), checkpoint("a")), Refusal.CONTINUED),
     ],
 )
-def test_run_may_acquire_a_thread_only_if_it_is_unchanged_since_the_read(seen, head, expected):
+def test_run_cannot_take_over_a_thread_that_changed_after_the_run_read_it(seen, head, expected):
     assert refusal(head, "me", position_of(seen), has_acquired=False) is expected
 
 
@@ -77,7 +77,7 @@ def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_locking_a_thread_aborts_an_unfinished_rewrite_of_its_history_and_keeps_its_ttl():
+def test_locking_a_thread_keeps_the_ttl_but_aborts_any_unfinished_history_rewrite():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -148,7 +148,7 @@ def piece(epoch, number, area="values"):
     return KEYS.pieces(area, BlobRef(epoch, number, 1))[0]
 
 
-def test_garbage_collection_spares_what_is_referenced_or_about_to_be_committed():
+def test_garbage_collection_keeps_keys_that_are_referenced_or_about_to_be_committed():
     head = EMPTY._replace(epoch=2, value_count=2, staging_area="staged")
     entries = [writes("a", BlobRef(1, 0, 1)), checkpoint("a", channels={"x": BlobRef(2, 0, 1)})]
     pages = {

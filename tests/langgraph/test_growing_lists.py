@@ -53,7 +53,7 @@ def child_of(parent, **values):
     return parent.config, checkpoint, {}, checkpoint["channel_versions"]
 
 
-def test_growing_list_takes_little_memory_few_writes_and_two_requests_to_read(in_virtual_time):
+def test_list_that_grows_at_every_graph_step_is_cheap_to_store_and_to_read(in_virtual_time):
     async def node(state):
         return {"log": [LOG[len(state["log"])]]}
 
@@ -98,7 +98,7 @@ def edited(log, rng):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lists_survive_random_edits_forks_removals_and_a_copy(in_virtual_time, seed):
+def test_stored_lists_stay_correct_when_checkpoints_are_forked_or_deleted(in_virtual_time, seed):
     async def scenario(saver):
         rng = Random(seed)
         kept = [(await step(saver, log=LOG[:20]), LOG[:20], None)]
@@ -215,7 +215,7 @@ def test_storage_format_is_not_downgraded_while_an_old_checkpoint_needs_the_newe
     in_virtual_time(scenario)
 
 
-def test_encrypted_list_is_stored_whole(in_virtual_time):
+def test_encrypted_list_is_not_split_into_chunks(in_virtual_time):
     cipher = SimpleNamespace(encrypt=lambda x: ("mirror", x[::-1]), decrypt=lambda _, x: x[::-1])
 
     async def scenario(saver):
@@ -261,7 +261,7 @@ def test_list_that_grows_every_other_step_is_stored_in_few_chunks_with_little_du
         assert len(parts) <= splitting.MAX_PARTS and len(tail) <= splitting.SMALLEST_PART_BYTES
 
 
-def test_each_chunk_of_a_list_of_100_kb_is_short_enough_to_read_in_one_round_trip():
+def test_large_list_is_split_into_chunks_small_enough_to_read_in_one_round_trip():
     channels = splitting.split_lists({"log": bytes(100_000)}, ["log"], {"log": b""}, False)
     assert max(map(len, channels["log"].parts)) == MAX_VALUE_BYTES
 

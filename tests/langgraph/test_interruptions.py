@@ -304,7 +304,7 @@ def test_subgraph_checkpoint_is_found_although_a_concurrent_prune_moves_it(tmp_p
     run(scenario())
 
 
-def test_prune_whose_put_times_out_keeps_the_writes_of_a_concurrent_run(tmp_path):
+def test_timeout_during_a_prune_loses_no_write_of_a_concurrent_run(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             saver = await prepared(client)

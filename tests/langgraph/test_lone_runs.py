@@ -197,7 +197,7 @@ def test_graph_node_that_is_slow_to_cancel_causes_no_conflict_for_the_next_run(c
     compare(program)
 
 
-def test_reader_does_not_wait_for_the_end_of_a_live_run(in_virtual_time):
+def test_get_state_does_not_wait_for_a_running_graph_to_finish(in_virtual_time):
     async def scenario(saver):
         graph = chain(slow(saver), *[says("a")] * 30)
         running = asyncio.create_task(graph.ainvoke({"log": []}, on(), durability="sync"))
@@ -372,7 +372,7 @@ async def rate_the_first_checkpoint(saver):
         rate_the_first_checkpoint,
     ],
 )
-def test_graph_node_may_use_its_own_thread_id_without_a_conflict(compare, action, place):
+def test_checkpoint_writes_inside_a_node_do_not_conflict_with_the_outer_run(compare, action, place):
     async def program(saver):
         async def node(state):
             return await action(saver)
@@ -443,7 +443,7 @@ def test_nested_invoke_works_if_each_stream_step_runs_in_a_new_contextvars_conte
     assert len(list(iter(lambda: Context().run(next, stream, None), None))) == 3
 
 
-def test_synchronous_task_may_invoke_another_graph_with_its_own_thread_id(saver):
+def test_synchronous_task_may_invoke_a_nested_graph_with_the_thread_id_of_the_outer_run(saver):
     def program(saver):
         @task
         def ask():
@@ -574,7 +574,7 @@ def test_configs_of_state_snapshots_hold_only_plain_strings(saver):
         assert {type(value) for value in config["configurable"].values()} == {str}
 
 
-def test_two_updates_of_a_new_thread_do_not_both_succeed(saver, monkeypatch):
+def test_only_one_of_two_concurrent_state_updates_of_a_new_thread_succeeds(saver, monkeypatch):
     # One update may wait for the write of the other, which is held until both are writing.
     monkeypatch.setattr("dynamo_ray.langgraph.activity.PATIENCE_S", 0.1)
     both, outcomes = threading.Barrier(2), []

@@ -65,7 +65,7 @@ async def view(saver, thread_id="t"):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("order", ["as listed", "oldest first", 1, 2])
-def test_history_survives_imports_in_any_order_and_rewritten_metadata(in_virtual_time, order):
+def test_checkpoints_imported_in_any_order_form_the_original_history(in_virtual_time, order):
     async def scenario(saver):
         model = await conversation()
         listed = list(model.list(None))

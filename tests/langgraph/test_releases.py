@@ -13,7 +13,7 @@ from dynamo_ray.langgraph import DynamoRaySaver, runs
 from tests.langgraph.harness import on
 
 
-def test_outdated_langgraph_is_detected_by_version_number_or_runtime_object_and_refused(
+def test_checkpointer_refuses_an_outdated_langgraph_and_says_how_to_upgrade(
     saver, client, monkeypatch
 ):
     advice = r"too old for DynamoRaySaver; run: pip install 'langgraph>=1\.2\.0'"
@@ -44,4 +44,4 @@ def test_run_conflict_tests_pass_with_the_oldest_supported_langgraph(tmp_path):
     names = ("answers", "conflicts", "lone_runs", "ordering", "turns")
     files = [Path(__file__).with_name(f"test_{name}.py") for name in names]
     # That release goes on putting checkpoints after a subclass's `put` has failed.
-    python("-m", "pytest", "-q", "-k", "not failed_run_leaves_none", *files)
+    python("-m", "pytest", "-q", "-k", "not never_stored_before_their_checkpoint", *files)

@@ -90,7 +90,7 @@ def test_any_string_is_a_valid_thread_id(saver):
     assert listed == {name: number for number, name in enumerate(names) if name != "a"}
 
 
-def test_interrupt_in_a_subgraph_resumes_and_deletion_leaves_no_key(saver):
+def test_thread_interrupted_in_a_subgraph_can_be_resumed_and_then_deleted_completely(saver):
     graph = chain(saver, "x" * 20_000, chain(None, lambda state: {"log": [interrupt("?")]}))
     graph.invoke({"log": []}, on("a:b"))
     assert graph.get_state(on("a:b"), subgraphs=True).tasks[0].state.next == ("n0",)
@@ -175,7 +175,7 @@ def test_latest_checkpoint_costs_one_get_and_listing_reads_the_history_only_once
 @pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("snapshot_frequency", [4, 1000])
-def test_delta_channel_survives_prune_copy_and_the_deletion_of_runs(
+def test_delta_channel_keeps_its_value_when_the_thread_is_pruned_or_copied_or_runs_are_deleted(
     saver, snapshot_frequency, durability, monkeypatch
 ):
     monkeypatch.setattr(paging, "FLUSH_BYTES", 2000)
@@ -212,7 +212,7 @@ def test_reading_a_thread_with_missing_data_raises_instead_of_returning_an_empty
 # ---- pitfalls
 
 
-def test_run_with_a_slow_clock_continues_the_thread(saver, monkeypatch):
+def test_checkpoints_stay_in_order_if_the_clock_goes_back_between_runs(saver, monkeypatch):
     monkeypatch.setattr(paging, "FLUSH_BYTES", 1)
     graph = chain(saver, "a")
     graph.invoke({"log": ["on time"]}, on())
@@ -227,7 +227,7 @@ def test_run_with_a_slow_clock_continues_the_thread(saver, monkeypatch):
     assert list(saver.list(on(checkpoint_ns=""), before=history[1].config)) == history[2:]
 
 
-def test_plain_entries_of_the_config_become_metadata_unless_they_begin_with_two_underscores(saver):
+def test_config_entries_are_saved_as_metadata_unless_their_name_starts_with_two_underscores(saver):
     chain(saver, "a").invoke({"log": []}, on(user="ann", __token="secret"))
     metadata = saver.get_tuple(on()).metadata
     assert metadata["user"] == "ann" and "secret" not in str(metadata)

@@ -155,7 +155,7 @@ def test_unusual_python_values_round_trip_through_the_store(with_store):
 
 
 @pytest.mark.extended
-def test_large_item_is_replaced_atomically_and_leaves_no_pieces(with_store, monkeypatch):
+def test_large_item_is_replaced_atomically_and_its_old_chunks_are_deleted(with_store, monkeypatch):
     monkeypatch.setattr(layout, "PIECE_BYTES", 1000)
 
     async def scenario(store):

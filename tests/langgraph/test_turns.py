@@ -48,7 +48,7 @@ async def take(saver, **options):
         await step(saver, by="next")
 
 
-def test_thread_lock_is_renewed_and_other_runs_fail_before_executing_any_graph_node(
+def test_other_runs_on_a_locked_thread_fail_before_executing_any_graph_node(
     in_virtual_time,
 ):
     paid = []
@@ -252,7 +252,7 @@ def test_thread_lock_stays_held_on_a_cluster_too_old_for_the_renew_operation(
     in_virtual_time(scenario)
 
 
-def test_thread_keeps_its_whole_history_while_it_is_used_and_then_expires(
+def test_no_checkpoint_expires_until_the_whole_thread_has_been_idle_for_its_ttl(
     in_virtual_time, monkeypatch
 ):
     """Delta channels need all earlier checkpoints, and large values are not sent again."""
@@ -280,7 +280,7 @@ def test_thread_keeps_its_whole_history_while_it_is_used_and_then_expires(
     in_virtual_time(scenario, ttl_s=2)
 
 
-def test_finished_runs_are_freed_from_memory_even_if_they_were_refused(in_virtual_time):
+def test_graph_runs_are_freed_from_memory_after_success_and_after_a_conflict(in_virtual_time):
     """The client's timers may keep a call's context variables, and so its run, for a while."""
 
     async def scenario(saver):

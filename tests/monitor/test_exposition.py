@@ -36,7 +36,7 @@ def test_exposed_lines_follow_prometheus_format() -> None:
     assert 'dynamo_partitions{cluster="shop",copies_up="1"} 8' in samples
 
 
-def test_only_metric_of_an_unresponsive_node_says_that_it_is_down() -> None:
+def test_unresponsive_node_is_exported_as_down_with_no_other_metrics() -> None:
     text = render_metrics(sample(9.0, node("n1"), node("n2", state="silent", pid=0)))
     assert [line for line in text.splitlines() if 'member="n2"' in line] == [
         'dynamo_member_up{cluster="shop",member="n2",role="node"} 0'

@@ -170,7 +170,7 @@ def test_old_samples_are_dropped_but_current_state_is_kept(
     assert "n3" not in history.runs
 
 
-def test_clock_set_back_clears_history() -> None:
+def test_history_is_cleared_if_the_clock_goes_back() -> None:
     history = _history(sample(500.0), sample(501.0), sample(100.0))
     assert history.times() == [100.0] and history.began_at == 100.0
 

@@ -244,7 +244,7 @@ def test_page_reports_that_no_coordinator_answers(served: Served, show: Show) ->
     expect(page.locator("#heals")).to_contain_text("until its process goes on")
 
 
-def test_page_reports_lost_server_until_it_answers_again(served: Served, show: Show) -> None:
+def test_page_shows_an_alert_while_its_web_server_is_down(served: Served, show: Show) -> None:
     served.remember()
     page = show()
     expect(page.locator("#sentence")).to_contain_text("All is well")

@@ -62,7 +62,7 @@ def _up(served: Service) -> dict[str, str]:
 
 
 @pytest.mark.extended
-def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> None:
+def test_monitor_waits_for_a_cluster_to_start_and_reconnects_if_it_restarts(tmp_path: Path) -> None:
     async def scenario() -> None:
         cluster = Loopback(tmp_path, nodes=3, coordinators=1)
         async with _served(cluster) as served:
@@ -110,7 +110,7 @@ def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
     run(scenario(), 100)
 
 
-def test_non_loopback_link_has_token_derived_from_cluster_token(
+def test_dashboard_url_on_a_non_loopback_address_has_a_token_derived_from_the_cluster_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sites, "is_loopback", lambda host: False)

@@ -139,7 +139,7 @@ def test_summary_counts_partitions_with_missing_replicas() -> None:
         assert expected in health_of(watched(*[nodes] * 8, owners=owners)).more
 
 
-def test_restarted_node_is_shown_as_returning_for_a_grace_period_while_peers_suspect_it() -> None:
+def test_restarted_node_gets_a_grace_period_before_it_is_reported_as_suspected() -> None:
     late = [node("n1"), again("n2", state="suspected by 2"), node("n3")]
     history = watched(UP, *[[node("n1"), down("n2"), node("n3")]] * 5, late)
     assert health_of(history).sentence == "n2 comes back; reads and writes go on."
@@ -351,7 +351,7 @@ def test_hinted_handoff_shows_remaining_writes_and_time() -> None:
     assert (heal.takes, heal.more) == ("about 4 s to go", "kept by n1, on their way home")
 
 
-def test_down_node_shows_pending_recovery_and_hints() -> None:
+def test_summary_shows_the_keys_to_recover_and_the_pending_hints_of_a_node_that_is_down() -> None:
     history = watched(UP, *[[node("n1", hints={"n2": 9}), down("n2"), node("n3")]] * 5)
     away, writes = healing(history)
     assert away[:3] == ("n2 is away", "for 4 s", "until it is started again")
@@ -365,7 +365,7 @@ def test_hanging_node_shows_pid_of_its_process() -> None:
     assert heal.more == "or kill it (pid 102): Ray starts it again"
 
 
-def test_full_disk_shows_space_to_free() -> None:
+def test_summary_says_how_much_space_to_free_on_a_full_disk() -> None:
     full = [node(name, state="read-only", disk={"missing": 7e6}) for name in ("n1", "n2")]
     [heal] = healing(watched([*full, node("n3")]))
     assert heal[:3] == ("Disk of n1 and n2", "7.0 MB to free", "then new data is taken again")
@@ -417,7 +417,7 @@ def test_outlier_detection_has_few_false_alarms() -> None:
         assert found <= many * 1000 * 0.01
 
 
-def test_node_is_flagged_as_slow_only_for_more_than_a_single_slow_reply() -> None:
+def test_node_is_flagged_for_consistently_slow_replies_but_not_for_a_single_one() -> None:
     history = History()
     slow, fast = Histogram(), {name: Histogram() for name in ("n1", "n3")}
     fast["n3"].observe(5.0)
@@ -484,7 +484,7 @@ def test_key_listing_requests_count_as_reads() -> None:
     assert (now.reads, now.writes) == (10, 0)
 
 
-def test_summary_shows_automatic_node_changes_that_are_done_or_postponed():
+def test_summary_shows_automatically_added_nodes_and_postponed_node_replacements():
     history, last = watched(UP, UP), sample(1002.0, *UP)
     done = [(5.0, "added node n2"), (1001.5, "added node n3")]
     following = FollowingStatus(300.0, "c1", done, ["n4 is not replaced"])

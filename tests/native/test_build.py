@@ -68,7 +68,7 @@ def test_type_stub_declares_exactly_the_names_of_the_module() -> None:
         (frame_layouts, "LOG_HEADER", struct.Struct(">4sIQQQIIII"), "LOG_SEGMENT_AT 8"),
     ],
 )
-def test_library_is_not_loaded_after_a_format_changed_in_python(
+def test_c_library_is_not_loaded_if_its_format_constants_differ_from_those_in_python(
     monkeypatch, owner, name, value, line
 ):
     monkeypatch.setattr(owner, name, value)
@@ -77,7 +77,7 @@ def test_library_is_not_loaded_after_a_format_changed_in_python(
     assert library is None and "make setup" in why
 
 
-def test_header_is_generated_without_installed_packages() -> None:
+def test_generating_the_c_header_needs_only_the_standard_library() -> None:
     """A wheel is built in an environment that lacks the package's dependencies."""
     code = "from dynamo_ray.native.sources import print_header; print_header()"
     text = subprocess.check_output([sys.executable, "-Sc", code], cwd=FOLDER.parents[1], text=True)

@@ -209,7 +209,7 @@ def merges_sent(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 0, 1), (0, 2, 1)])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
-def test_get_that_overtakes_a_put_stays_on_the_fast_path(
+def test_get_stays_on_the_fast_path_if_a_recent_put_has_not_reached_every_replica(
     clock: Clock, order: tuple[int, ...], quorum: int
 ) -> None:
     def scenario(cluster: Cluster) -> None:
@@ -227,7 +227,7 @@ def test_get_that_overtakes_a_put_stays_on_the_fast_path(
     assert on_both_paths(clock, scenario).begun == 2
 
 
-def test_read_repairs_a_replica_at_once_if_the_missing_write_is_too_old_to_be_in_flight(
+def test_read_repair_is_immediate_if_the_missing_write_is_too_old_to_be_in_flight(
     clock: Clock,
 ) -> None:
     def scenario(cluster: Cluster) -> None:

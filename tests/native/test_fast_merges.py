@@ -179,7 +179,7 @@ def test_limits_on_siblings_hold_on_the_fast_path(size: int) -> None:
     assert nodes[1].taken == most
 
 
-def test_siblings_of_a_large_state_are_logged_as_on_the_slow_path() -> None:
+def test_siblings_added_to_a_large_value_are_logged_alike_in_c_and_python() -> None:
     nodes = both()
     assert ask_both(nodes, siblings_of(bytes(COMBINE_BYTES)))[1] == Minted.KIND
     ask_both(nodes, siblings_of(b"one", first=1))

@@ -48,7 +48,7 @@ def test_c_timers_behave_like_python_timers_and_free_all_their_memory(seed) -> N
     assert history == timer_history(None, seed) and history[-1] == 0
 
 
-def test_timers_keep_their_times_when_they_are_copied_to_the_c_implementation() -> None:
+def test_garbage_collection_timers_keep_their_deadlines_when_copied_from_python_to_c() -> None:
     for seed in range(50):
         (acceptor, timing), in_c = random_node(None, seed), module().Timers()
         gc_rules.GarbageRules().schedule(acceptor, {b"a": 0, b"c": 1}, timing)
@@ -57,7 +57,7 @@ def test_timers_keep_their_times_when_they_are_copied_to_the_c_implementation() 
 
 
 @pytest.mark.parametrize("is_in_c, most_bytes", [(True, 110), (False, 450)])
-def test_timers_report_roughly_the_memory_that_they_allocate(is_in_c, most_bytes) -> None:
+def test_expiry_timers_estimate_their_memory_use_closely(is_in_c, most_bytes) -> None:
     timers, count = module().Timers() if is_in_c else Timers(), 20_000
     tracemalloc.start()
     for number in range(count):

@@ -350,7 +350,7 @@ while os.write(fd, frame) and select.select([fd], [], [], 30)[0] and os.read(fd,
 """
 
 
-def test_event_loop_forgets_closed_connections(tmp_path):
+def test_event_loop_keeps_no_reference_to_closed_connections(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             for _ in range(20):
@@ -360,7 +360,7 @@ def test_event_loop_forgets_closed_connections(tmp_path):
     run(scenario())
 
 
-def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path, monkeypatch):
+def test_node_out_of_file_descriptors_defers_new_connections_without_errors(tmp_path, monkeypatch):
     refused = []
 
     def refuse(listening):
@@ -384,7 +384,7 @@ def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path, monk
     run(scenario())
 
 
-def test_connection_that_drains_after_close_is_not_aborted_later(tmp_path, monkeypatch):
+def test_closing_a_connection_with_unsent_data_causes_no_later_error(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "_LINGER_S", 0.5)
 
     async def scenario():
@@ -401,7 +401,7 @@ def test_connection_that_drains_after_close_is_not_aborted_later(tmp_path, monke
     run(scenario())
 
 
-def test_append_that_is_repeated_after_a_torn_frame_is_recovered(tmp_path, monkeypatch):
+def test_log_append_retried_after_a_partial_write_survives_a_kill(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)

@@ -242,7 +242,7 @@ async def fatal_error_of_a_vote(owner, monkeypatch):
 
 
 @in_c_and_python
-def test_failed_fsync_ends_the_process_and_is_remembered(tmp_path, monkeypatch, is_inline):
+def test_failed_fsync_is_fatal_and_recovery_suspects_data_loss(tmp_path, monkeypatch, is_inline):
     async def scenario():
         async with owners(tmp_path, 1, is_inline) as (one,):
             pipe = os.pipe()
@@ -269,9 +269,7 @@ def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(
 
 
 @pytest.mark.parametrize("code", [Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST])
-def test_request_is_refused_for_a_wrong_ring_moving_partition_past_deadline_or_invalid_option(
-    tmp_path, code
-):
+def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothing(tmp_path, code):
     async def scenario():
         async with owners(tmp_path) as (one,):
             messages, header = [put(b"key"), one.accept(b"key")], {}
@@ -343,7 +341,7 @@ def test_watcher_of_a_key_is_notified_as_soon_as_the_node_accepts_a_write(tmp_pa
     run(scenario())
 
 
-def test_expired_keys_are_removed_while_c_code_handles_the_fsyncs(tmp_path, monkeypatch):
+def test_key_written_on_the_c_fast_path_is_removed_once_it_expires(tmp_path, monkeypatch):
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 500)
 
     async def scenario():

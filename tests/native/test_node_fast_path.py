@@ -393,7 +393,7 @@ def test_fast_path_skips_messages_that_expect_no_answer() -> None:
 
 
 @compiled
-def test_fast_path_leaves_a_put_to_python_if_the_key_needs_a_new_writer_id() -> None:
+def test_put_falls_back_to_python_if_the_key_needs_a_new_vector_clock_entry() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     for is_over in (True, False):

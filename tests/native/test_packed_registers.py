@@ -86,7 +86,7 @@ def test_c_table_stores_paxos_state_compactly_and_reports_its_memory_use_accurat
     assert table.tombstones == table.expiring == 0, "these count ordinary keys"
 
 
-def test_overwritten_register_keeps_its_size_so_that_its_memory_is_reused() -> None:
+def test_stored_size_of_a_register_is_the_same_after_one_write_and_after_several() -> None:
     assert len({table_of(register(one)).__sizeof__() for one in (b"a", b"aaa", b"abab")}) == 1
 
 

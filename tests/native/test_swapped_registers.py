@@ -31,7 +31,7 @@ def history(seed, registers):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_c_and_python_store_log_and_roll_back_the_same_registers(seed):
+def test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python(seed):
     in_c = Registers([new_map(), new_map()])
     in_c.swap = module().swap_registers
     assert list(history(seed, in_c)) == list(history(seed, Registers([{}, {}])))

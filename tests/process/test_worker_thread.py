@@ -26,7 +26,7 @@ def test_calls_run_in_order_and_report_results_and_errors() -> None:
     asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
-def test_stop_waits_for_a_call_even_if_the_loop_is_closed() -> None:
+def test_stopping_the_worker_waits_for_its_running_job_even_if_the_event_loop_is_closed() -> None:
     worker, may_end, ended = WorkerThread("test"), threading.Event(), []
 
     async def begin() -> None:

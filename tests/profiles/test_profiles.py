@@ -89,7 +89,7 @@ def test_stopped_cluster_has_no_profile_but_is_still_listed(tmp_path: Path, at_h
     assert left and not any("secret" in text for text in left), "no token may stay in home"
 
 
-def test_data_directory_is_default_or_last_used_one(tmp_path: Path, at_home: Path) -> None:
+def test_data_directory_falls_back_to_the_last_used_one(tmp_path: Path, at_home: Path) -> None:
     usual = at_home / "data" / "carts"
     assert data_dir_of("carts") == usual
     create_or_read(tmp_path / "elsewhere", "carts", SAID)
@@ -184,7 +184,7 @@ def test_clusters_with_deleted_data_are_not_listed(tmp_path: Path) -> None:
     assert "no cluster 'carts' is known here" in missing("carts")
 
 
-def test_missing_cluster_message_explains_reason(at_home: Path) -> None:
+def test_cluster_not_found_message_suggests_a_restart_or_a_similar_name(at_home: Path) -> None:
     create_or_read(at_home / "data" / "carts", "carts", SAID)
     assert missing("carts") == (
         "cluster 'carts' is stopped; restart it with `dynamo-ray start carts`"
@@ -206,7 +206,7 @@ with starting("carts", "carts"):
 """
 
 
-def test_concurrent_start_is_refused_or_waits() -> None:
+def test_cluster_cannot_be_started_while_another_process_is_starting_it() -> None:
     command = [sys.executable, "-c", IN_ANOTHER_PROCESS]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -247,7 +247,7 @@ def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
     assert list((config.home() / "starting").iterdir()) == []
 
 
-def test_starts_and_stops_in_progress_are_visible() -> None:
+def test_clusters_that_are_being_started_or_stopped_can_be_listed() -> None:
     assert locks.under_way() == {}
     with starting("carts", "carts"), locks.stopping("two"):
         known = locks.under_way()

@@ -28,7 +28,7 @@ def started_run() -> CrashHistory:
     return run
 
 
-def test_kill_during_the_restart_backoff_does_not_lengthen_the_next_one() -> None:
+def test_restart_backoff_does_not_grow_if_the_process_is_killed_while_backing_off() -> None:
     assert [started_run().pause_s for _ in range(4)][-1] == PAUSE_S
     assert [CrashHistory("carts", "n1", "life").pause_s for _ in range(5)] == [2 * PAUSE_S] * 5
 

@@ -320,6 +320,6 @@ def test_sibling_resolver_of_read_dataset_receives_decoded_rows(store: Store) ->
     assert found.to_pylist() == [{"id": 1, "x": 7}]
 
 
-def test_value_column_can_be_stored_under_a_key_column_of_any_type(store: Store) -> None:
+def test_date_in_the_key_column_is_stored_as_an_iso_date_string(store: Store) -> None:
     store.write({"day": [DAY], "x": [0.5]}, key=None, columns=("day", "x"), codec="json")
     assert store.stored() == {"2026-03-04": b"0.5"}

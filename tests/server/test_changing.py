@@ -325,7 +325,7 @@ def test_delayed_transfer_commit_does_not_cancel_the_rebuild_of_a_replacement_no
     run(main())
 
 
-def test_transfer_commit_is_refused_if_it_was_not_persisted(
+def test_partition_transfer_is_not_committed_unless_the_target_saved_the_commit_to_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transfer's commit that was left out of the disk write is refused, even if valid later."""

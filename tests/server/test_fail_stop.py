@@ -85,7 +85,7 @@ def test_assertion_outside_the_core_does_not_end_the_process(
     assert exits.empty()
 
 
-def test_failed_assertion_does_not_end_a_users_program(exits: SimpleQueue[str]) -> None:
+def test_failed_assertion_does_not_end_a_non_server_process(exits: SimpleQueue[str]) -> None:
     async def program() -> None:
         with pytest.raises(AssertionError) as raised:
             break_invariant()

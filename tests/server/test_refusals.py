@@ -170,7 +170,7 @@ def test_expired_requests_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [0xFFFF, SCAN, COPY, WHERE, Mint.KIND, Fetch.KIND, 40, 41])
-def test_malformed_requests_are_refused_without_a_timeout(tmp_path: Path, kind: int) -> None:
+def test_malformed_requests_get_a_prompt_error_reply(tmp_path: Path, kind: int) -> None:
     nonsense: list[list[Any]] = [
         [],
         [None],

@@ -64,9 +64,7 @@ def test_checker_lets_an_overwritten_put_reappear_if_nodes_cannot_tell_it_from_a
     assert Split().allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_node_that_saw_a_put_applied_twice_but_did_not_hide_the_duplicate() -> (
-    None
-):
+def test_checker_reports_a_duplicate_put_left_visible_by_a_node_that_held_both_copies() -> None:
     split = Split()
     split.log("a", BOTH_VISIBLE)
     assert not split.allows(BOTH_VISIBLE)
@@ -79,7 +77,7 @@ def test_checker_reports_an_overwritten_put_that_is_still_visible_after_replicas
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_an_overwritten_put_that_reappears_if_deduplication_was_possible() -> None:
+def test_checker_reports_a_reappearing_put_if_nodes_could_recognize_it_as_a_duplicate() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)

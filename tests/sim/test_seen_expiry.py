@@ -38,7 +38,7 @@ async def listing(exact):
 
 
 @pytest.mark.parametrize("look", [get, wait, listing, None])
-def test_expired_lease_returns_after_a_restart_only_if_no_client_saw_it_expire(run, look):
+def test_restart_revives_an_expired_lease_only_if_no_client_saw_it_expire(run, look):
     assert look is None or not play(run, look)
     for node in run.cluster.nodes:
         node.stop(power_loss=True)
@@ -64,7 +64,7 @@ def test_expired_key_is_still_listed_if_full_disks_cannot_record_its_expiry(run)
 
 @pytest.mark.parametrize("listings", [1, 4])
 @pytest.mark.parametrize("limit", [{"batch_keys": 7}, {"in_flight": 1}], ids=str)
-def test_listing_of_many_expired_keys_works_with_small_limits(monkeypatch, limit, listings):
+def test_listing_skips_expired_keys_with_low_batch_or_request_limits(monkeypatch, limit, listings):
     keys = [b"l%02d" % number for number in range(40)]
     live = keys[::19]
 

@@ -170,7 +170,7 @@ def test_huge_and_negative_lengths_in_a_batch_are_refused(place: int, value: int
         decode_batch(bytes(forged))
 
 
-def test_offsets_that_lead_out_of_the_message_are_refused() -> None:
+def test_batch_with_out_of_bounds_offsets_is_refused() -> None:
     message = encode_batch([Record(0, b"key", b"state", b"")])
     ends = message.index(struct.pack("<2i", 0, 3))
     for start, end in ((0, 4), (0, -1), (-1, 3), (3, 0), (0, 2**31 - 1), (4, 4)):
@@ -197,7 +197,7 @@ def test_decreasing_offsets_and_empty_batches_are_refused() -> None:
         decode_batch(nothing + bytes(struct.unpack_from("<q", nothing, 40)[0]))
 
 
-def test_batch_with_other_schema_compression_or_noise_is_refused() -> None:
+def test_decoder_refuses_wrong_schemas_compressed_batches_and_random_bytes() -> None:
     batch = pa.ipc.read_record_batch(pa.py_buffer(MESSAGE), SCHEMA)
     fewer = batch.select(["partition", "key", "state"]).serialize().to_pybytes()
     options = pa.ipc.IpcWriteOptions(compression="zstd")

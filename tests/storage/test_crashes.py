@@ -117,7 +117,7 @@ def test_crash_test_scenario_covers_over_70_crash_points() -> None:
     assert len(crashed_runs("written")) > 70
 
 
-def test_kill_at_any_disk_change_loses_no_appended_record() -> None:
+def test_kill_at_any_disk_operation_loses_no_appended_record() -> None:
     for stop, scenario in crashed_runs("written"):
         left = scenario.disk.killed()
         found = looked_at(left)
@@ -135,7 +135,7 @@ def tried() -> set[Hashable]:
 @pytest.mark.extended
 @pytest.mark.parametrize("how", BYTES_LEFT)
 @pytest.mark.parametrize("names", NAMES_LEFT)
-def test_power_loss_at_any_disk_change_loses_no_fsynced_record(
+def test_power_loss_at_any_disk_operation_loses_no_fsynced_record(
     names: str, how: str, tried: set[Hashable]
 ) -> None:
     for stop, scenario in crashed_runs("synced"):

@@ -105,7 +105,7 @@ def test_restart_recovers_values_and_deduplication_ids_from_incremental_log_reco
     assert remembered == known if not cuts else remembered.items() <= known.items()
 
 
-def test_put_that_survived_a_power_loss_only_in_the_snapshot_can_be_retried() -> None:
+def test_put_can_be_retried_if_a_power_loss_left_it_in_the_snapshot_but_not_in_the_log() -> None:
     """A snapshot may hold a newer state of a key than the last record that survived in the log.
 
     Recovery must not treat that state as replaced. Otherwise the node takes the retried put for an
@@ -169,7 +169,7 @@ def test_older_release_treats_a_log_with_incremental_records_as_incomplete(
     assert found.suspect and found.doubted == frozenset(range(PARTITIONS))
 
 
-def test_delta_records_are_verified_and_repaired() -> None:
+def test_repair_drops_a_corrupt_incremental_log_record_and_keeps_the_others() -> None:
     disk = disk_with_deltas(2)
     assert not examine(disk, opening()).damages
     deltas = [one for one in frames(disk) if one.kind == DELTAS]

@@ -116,7 +116,7 @@ def test_missing_file_raises_an_error(disk: Disk) -> None:
     assert not disk.exists("nothing")
 
 
-def test_the_lock_is_held_until_close(disk: Disk) -> None:
+def test_data_directory_stays_locked_until_the_disk_is_closed(disk: Disk) -> None:
     disk.lock("LOCK")
     with pytest.raises(DirectoryInUseError):
         (RealDisk(disk.name) if isinstance(disk, RealDisk) else disk).lock("LOCK")
@@ -296,7 +296,7 @@ def test_files_are_accessible_only_to_their_user(real: RealDisk, tmp_path: Path)
     assert (tmp_path / "node").stat().st_mode & 0o777 == 0o700
 
 
-def test_lock_error_in_another_process_names_the_holder(real: RealDisk) -> None:
+def test_directory_in_use_error_names_the_process_that_holds_the_lock(real: RealDisk) -> None:
     real.lock("LOCK")
     tried = subprocess.run(
         [

@@ -98,7 +98,7 @@ def test_dry_run_disk_keeps_only_the_size_of_a_large_file(monkeypatch: pytest.Mo
         dry_run.read("b")
 
 
-def test_dry_run_change_of_a_missing_file_fails() -> None:
+def test_dry_run_disk_refuses_to_modify_a_missing_file() -> None:
     dry_run = DryRunDisk(base())
     for change in (
         lambda: dry_run.append("b", b"x"),

@@ -38,9 +38,7 @@ def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
     return disk.unplugged("synced", "synced")
 
 
-def test_killed_node_trusts_its_log_on_a_new_machine_if_the_log_was_fsynced_after_the_kill() -> (
-    None
-):
+def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     found = looked_at(on_another_machine(disk), boot_id="boot 2")
@@ -48,7 +46,7 @@ def test_killed_node_trusts_its_log_on_a_new_machine_if_the_log_was_fsynced_afte
     assert held(found) == replayed(RECORDS)
 
 
-def test_killed_node_assumes_data_loss_on_a_new_machine_if_its_log_was_not_fsynced() -> None:
+def test_log_not_fsynced_after_a_kill_counts_as_incomplete_on_another_machine() -> None:
     assert looked_at(on_another_machine(killed()), boot_id="boot 2").doubted == EVERY
 
 
@@ -70,7 +68,7 @@ def test_log_counts_as_incomplete_after_a_failed_fsync_even_without_a_reboot() -
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_earlier_fsync_does_not_prove_the_log_complete_after_the_node_restarts_and_writes() -> None:
+def test_log_marked_as_fsynced_no_longer_counts_as_complete_after_new_unsynced_writes() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -87,7 +85,7 @@ def test_log_of_a_killed_node_is_not_marked_as_fsynced_if_the_node_has_since_res
     assert not left.exists(ENDED)
 
 
-def test_log_is_not_marked_as_fsynced_if_the_node_restarts_and_appends_during_the_fsync(
+def test_watchdog_does_not_mark_the_log_as_fsynced_if_a_restarted_node_appends_meanwhile(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()

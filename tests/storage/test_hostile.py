@@ -145,7 +145,7 @@ def test_sparse_file_of_a_terabyte_is_treated_as_damaged(node: Path, name: str) 
     assert allocated < 1 << 20, "the sparse file must not be copied to the quarantine"
 
 
-def test_log_segment_is_read_only_up_to_the_size_limit(
+def test_recovery_stops_reading_an_oversized_log_segment_at_the_size_limit(
     node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = max(node.glob("log-*"))

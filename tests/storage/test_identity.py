@@ -101,7 +101,7 @@ def test_incarnation_is_never_reused_after_a_crash() -> None:
                 assert later.identity.incarnation > first
 
 
-def test_full_disk_refuses_a_new_incarnation_and_keeps_the_last() -> None:
+def test_node_keeps_its_incarnation_id_if_the_disk_is_too_full_to_save_a_new_one() -> None:
     disk = MemoryDisk()
     store = started(disk)
     before = store.identity
@@ -221,7 +221,7 @@ def test_used_directory_without_identity_is_refused() -> None:
         Store.open(disk, opening())
 
 
-def test_lock_is_released_after_a_refusal() -> None:
+def test_opening_a_directory_with_the_wrong_cluster_or_node_id_leaves_it_unlocked() -> None:
     disk = MemoryDisk()
     run_once(disk)
     for wrong in (opening(cluster_id=b"D" * 16), opening(node_id=OTHER)):

@@ -126,7 +126,7 @@ def test_sync_makes_the_log_durable_and_is_free_without_new_records() -> None:
     assert held(looked_at(disk.unplugged("synced", "synced"))) == replayed([record(0), record(1)])
 
 
-def test_start_fsyncs_records_that_an_earlier_run_left_unsynced() -> None:
+def test_records_left_unsynced_by_a_killed_process_are_fsynced_at_startup() -> None:
     # Otherwise a run at durability `synced` would trust records that were never made durable.
     disk = MemoryDisk()
     started(disk).append([record(0)])
@@ -327,7 +327,7 @@ def test_interrupted_segment_deletion_loses_no_record() -> None:
         assert held(found) == replayed(record(n) for n in range(6)) and found.complete
 
 
-def test_bytes_since_snapshot_counts_the_log_to_replay() -> None:
+def test_store_counts_the_log_bytes_that_no_finished_snapshot_covers() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(n) for n in range(50)])

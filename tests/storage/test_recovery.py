@@ -309,7 +309,7 @@ def test_quarantined_partition_stays_flagged_incomplete_until_rebuilt() -> None:
     assert found.doubted == {1} and not found.quarantined
 
 
-def test_node_starts_even_if_the_quarantine_has_no_disk_space() -> None:
+def test_recovery_succeeds_even_without_disk_space_to_set_damaged_data_aside() -> None:
     disk = written()
     content = bytearray(disk.read(FIRST))
     content[frames_in(disk)[0].end - 10] ^= 1
@@ -429,7 +429,7 @@ def test_frame_with_an_impossible_length_is_ignored() -> None:
         assert held(found) == TRUTH and found.torn_bytes > 0
 
 
-def test_a_frame_of_an_unknown_kind_is_damage() -> None:
+def test_log_frame_of_an_unknown_kind_is_treated_as_corruption() -> None:
     disk = written()
     content, hit = disk.read(FIRST), frames_in(disk)[2]
     strange = frame(SEED, 1, hit.start, hit.position, [1, 3], hit.payload or b"", kind=7)

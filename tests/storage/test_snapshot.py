@@ -235,7 +235,7 @@ def test_failed_log_append_also_aborts_the_snapshot_of_a_node_that_started_on_a_
         new_snapshot.finish()
 
 
-def test_snapshot_begin_fsyncs_the_log_that_it_covers() -> None:
+def test_starting_a_snapshot_fsyncs_the_log() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append(RECORDS)
@@ -343,7 +343,7 @@ def test_missing_resized_or_swapped_snapshot_file_is_quarantined() -> None:
         assert found.quarantined == {3} and not found.suspect, change
 
 
-def test_a_file_that_no_manifest_names_is_not_read() -> None:
+def test_recovery_ignores_a_snapshot_file_that_is_not_listed_in_the_manifest() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(1)])
@@ -491,7 +491,7 @@ def test_null_key_or_partition_is_refused() -> None:
             read_arrow(arrow_file([pa.RecordBatch.from_arrays(columns, schema=SCHEMA)]))
 
 
-def test_compressed_file_is_refused_without_decompression() -> None:
+def test_compressed_snapshot_file_is_refused_before_it_is_decompressed() -> None:
     zeros = pa.array([bytes(1 << 20)] * 64, pa.binary())
     batch = pa.RecordBatch.from_arrays(
         [pa.array(range(64), pa.uint32()), zeros, zeros, zeros], schema=SCHEMA

@@ -154,7 +154,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_reports_old_and_new_values_even_for_writes_logged_before_the_snapshot() -> None:
+def test_recovery_callback_also_receives_overwrites_logged_before_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -256,7 +256,7 @@ def test_damage_to_the_log_before_a_snapshot_does_not_bring_back_old_values() ->
         ("memory", "boot 2", True, True),
     ],
 )
-def test_whether_recovery_suspects_data_loss_depends_on_durability_reboot_and_clean_shutdown(
+def test_recovery_suspects_data_loss_only_if_the_shutdown_could_have_lost_acknowledged_writes(
     durability: str, boot: str, is_closed: bool, complete: bool
 ) -> None:
     disk = MemoryDisk()
@@ -360,7 +360,7 @@ def test_damaged_shutdown_record_does_not_prove_a_clean_shutdown() -> None:
         assert not looked_at(damaged, boot_id="boot 2").complete
 
 
-def test_missing_log_or_end_of_log_marker_is_reported_as_possible_data_loss() -> None:
+def test_recovery_suspects_data_loss_if_the_log_or_its_end_marker_is_missing() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -420,7 +420,7 @@ def test_start_on_a_full_disk_is_refused_after_a_failed_fsync() -> None:
 # ---- a real directory
 
 
-def test_concurrent_sync_snapshot_and_append_lose_no_record(tmp_path: Path) -> None:
+def test_no_append_is_lost_while_other_threads_fsync_and_take_a_snapshot(tmp_path: Path) -> None:
     store = started(RealDisk(tmp_path), segment_bytes=20_000)
     problems: list[BaseException] = []
     is_over = threading.Event()
@@ -495,7 +495,7 @@ def test_killed_process_loses_no_record_whose_append_had_returned(tmp_path: Path
     assert held(found) == replayed(record(n) for n in range(found.position))
 
 
-def test_node_that_is_upgraded_on_a_full_disk_stays_readable_for_the_old_release() -> None:
+def test_node_upgraded_on_a_full_disk_keeps_the_file_formats_of_the_old_release() -> None:
     """Without the file EARLIER, the node would write new formats once the disk has space."""
     disk = SimulatedDisk("n1", Random(1))
     started(disk).close()

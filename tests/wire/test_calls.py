@@ -36,7 +36,7 @@ def test_a_call_that_was_answered_does_not_expire() -> None:
     assert calls.expired(2.0) == []
 
 
-def test_on_close_sent_calls_fail_as_lost_and_queued_calls_as_unsent() -> None:
+def test_closing_reports_calls_already_sent_as_lost_and_those_still_queued_as_unsent() -> None:
     calls = PendingCalls(0)
     add(calls)
     calls.sent = calls.last

@@ -379,7 +379,7 @@ def test_stalled_connection_is_closed(on_one_loop: Any, new_pair: Any) -> None:
         assert net.ends.all() == [Failure.LOST]
 
 
-def test_garbage_closes_only_its_own_connection(on_one_loop: Any, new_pair: Any) -> None:
+def test_invalid_bytes_close_only_the_receiving_connection(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         pair, other = new_pair(), new_pair()
@@ -447,7 +447,7 @@ def test_callback_may_send_a_request_and_close_the_connection(
         assert replies == [[0], [1], [2], [3], Failure.LOST]
 
 
-def test_messages_after_a_close_in_a_callback_are_ignored(on_one_loop: Any, new_pair: Any) -> None:
+def test_handler_gets_no_more_messages_once_it_calls_close(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
         received: list[int] = []
@@ -488,7 +488,7 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         assert pair.far.remote_ms == 1_001_500, "a ping carries the sender's time"
 
 
-def test_delayed_ping_reply_does_not_lengthen_the_deadlines_sent_to_the_peer(
+def test_late_ping_reply_does_not_cause_an_overestimate_of_the_remote_clock(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     """A pong that arrives a minute late makes the estimate of the remote time too low."""

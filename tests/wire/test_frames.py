@@ -171,7 +171,7 @@ def test_pickled_bytes_are_not_unpickled() -> None:
     assert FrameReader().feed(pack([1, 1, bomb])) == [[1, 1, bomb]]
 
 
-def test_too_long_frame_is_refused_from_its_header() -> None:
+def test_oversized_frame_is_refused_as_soon_as_its_header_arrives() -> None:
     header = struct.pack(">2sBBII", b"DR", 1, 0, 101, 0)
     reader = FrameReader(100)
     assert reader.feed(header[:11]) == []

@@ -100,7 +100,7 @@ def test_older_client_is_recognised_by_missing_hello_fields() -> None:
     assert other.outcome.knows_tls and not other.outcome.supports_rows
 
 
-def test_wrong_secret_is_refused_as_wrong_token() -> None:
+def test_handshake_with_a_wrong_cluster_secret_is_refused() -> None:
     one, other = near(peer_credentials(OTHER)), far()
     exchange(one, other)
     assert code(one) is code(other) is RefusalCode.WRONG_TOKEN
@@ -362,7 +362,7 @@ def test_messages_after_the_handshake_are_ignored() -> None:
     assert (one.outcome, other.outcome) == truth
 
 
-def test_refusal_text_is_shown_printable_and_shortened() -> None:
+def test_refusal_message_from_the_server_is_sanitized_and_truncated() -> None:
     one = near()
     one.on_message([0, module.REFUSAL, "wrong token", "\x1b[2Jgone\n" + "x" * 1000], 0)
     assert code(one) is RefusalCode.WRONG_TOKEN

@@ -25,7 +25,7 @@ secrets = st.binary(min_size=32, max_size=32)
 
 
 @given(secrets)
-def test_token_is_short_ascii_text_and_gives_the_client_key(secret: bytes) -> None:
+def test_client_token_is_a_short_ascii_encoding_of_the_client_key(secret: bytes) -> None:
     token = client_token(secret)
     key = hmac.digest(secret, b"dynamo_ray/1 client", "sha256")
     assert client_credentials(token).key == client_key(token) == key

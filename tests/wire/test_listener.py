@@ -67,7 +67,7 @@ def test_wrong_credentials_are_refused_with_a_reason(on_net: Any) -> None:
         assert not listener.connections and not listener.strangers
 
 
-def test_secrets_rotate_while_listening(on_net: Any, secret: bytes) -> None:
+def test_secrets_can_be_rotated_without_restarting_the_listener(on_net: Any, secret: bytes) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -81,7 +81,7 @@ def test_secrets_rotate_while_listening(on_net: Any, secret: bytes) -> None:
         assert (await old.request(ECHO, [1], 8.0))[1] == [1], "existing connections must stay open"
 
 
-def test_handshake_reports_the_new_incarnation_after_the_listener_changes_it(on_net: Any) -> None:
+def test_each_handshake_reports_the_servers_current_incarnation_id(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -284,7 +284,7 @@ def test_cancelled_connect_leaves_no_open_connection(on_net: Any) -> None:
         await net.until(lambda: not listener.connections and not listener.strangers)
 
 
-def test_connect_cancelled_at_success_leaves_no_open_connection(on_net: Any) -> None:
+def test_cancelling_connect_just_as_it_succeeds_leaks_no_connection(on_net: Any) -> None:
     """Cancel `connect` in each of the first loop iterations after the server admits the client."""
 
     @on_net

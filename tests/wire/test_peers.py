@@ -127,7 +127,7 @@ def test_peer_backs_off_if_the_server_drops_it_after_admission(on_net: Any) -> N
         await net.until(lambda: listener.counts["admitted"] >= 2)
 
 
-def test_pings_measure_liveness_remote_clock_and_round_trip(on_net: Any) -> None:
+def test_ping_reply_updates_the_last_contact_time_the_remote_clock_and_the_rtt(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -444,7 +444,7 @@ def test_calls_made_while_the_connection_is_lost_end_as_unsent(on_net: Any) -> N
         await net.until(lambda: peer.connected)
 
 
-def test_peer_passes_its_options_to_the_connection(on_net: Any) -> None:
+def test_peer_enforces_the_configured_limit_on_calls_in_flight(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
@@ -457,7 +457,7 @@ def test_peer_passes_its_options_to_the_connection(on_net: Any) -> None:
 
 
 @pytest.mark.parametrize("hook", ["on_up", "on_down"])
-def test_a_hook_that_raises_does_not_stop_the_peer(on_net: Any, hook: str) -> None:
+def test_peer_reconnects_even_if_a_status_callback_raises(on_net: Any, hook: str) -> None:
     @on_net
     async def _(net: Any) -> None:
         def broken(_: Any) -> None:

@@ -149,7 +149,7 @@ def test_single_blocking_operations_bypass_the_event_loop(setup):
 
 
 @pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")
-def test_calling_thread_reads_a_large_reply_itself_up_to_a_size_limit(setup):
+def test_large_replies_bypass_the_event_loop_up_to_a_size_limit(setup):
     state = os.urandom(5 << 20)
     setup.coordinator.answer = lambda asked: GetDone([state[: int(asked.keys[0])]], [b"s"], False)
     with blocked_loop(setup):
@@ -189,7 +189,7 @@ def time_of(message):
     return int.from_bytes(message.ids[0][:8], "big")
 
 
-def test_exact_writes_bypass_the_event_loop_and_send_the_same_requests(setup):
+def test_linearizable_writes_bypass_the_event_loop_but_send_the_same_requests_as_batches(setup):
     one, exact = setup.coordinator, setup.client.exact
     with blocked_loop(setup):
         one.answer = lambda message: ExactDone([1], [7], [b"held"], [0])
@@ -210,7 +210,7 @@ def test_exact_writes_bypass_the_event_loop_and_send_the_same_requests(setup):
     assert sent[1:5] == sent[5:]
 
 
-def test_linearizable_write_does_not_declare_another_threads_pending_write_finished(setup):
+def test_linearizable_write_carries_the_timestamp_of_the_clients_oldest_pending_write(setup):
     one = setup.coordinator
     one.answer = lambda message: WRITTEN if message.keys == [b"second"] else None
     thread = threading.Thread(target=setup.client.exact.add, args=["first"])

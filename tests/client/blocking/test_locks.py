@@ -68,7 +68,7 @@ def test_misuse_of_a_lock_is_refused(client):
         lock.check()
 
 
-def test_closing_the_client_ends_a_wait_and_leaves_the_lock_to_expire(client):
+def test_closing_the_client_fails_lock_waiters_and_leaves_held_locks_to_expire(client):
     with client.exact.lock("closed") as lock:
         threading.Timer(0.1, client.close).start()
         with pytest.raises(ClosedError), client.exact.lock("closed", wait_s=60):

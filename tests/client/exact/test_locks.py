@@ -104,7 +104,7 @@ async def test_lock_renewals_keep_the_fencing_token_and_a_waiter_times_out(exact
 
 
 @served
-async def test_holder_learns_of_failed_renewals_with_time_to_stop_before_the_lock_expires(exact):
+async def test_holder_is_warned_before_its_lock_expires_if_renewals_fail(exact):
     for renewals in ([refuse] * 999, [lose_reply] * 999, [delay_reply(1.6)]):
         began = runtime.monotonic()
         with pytest.raises(LockLostError, match="could not be renewed"):
@@ -125,7 +125,7 @@ async def test_lock_reports_its_loss_right_after_the_process_was_suspended(exact
 
 
 @served
-async def test_lock_is_kept_and_released_despite_lost_replies(exact):
+async def test_lock_is_acquired_renewed_and_released_despite_lost_replies(exact):
     faults = {name: [lose_reply, omit_value] for name in ("put", "renew", "delete")}
     await hold(Faulty(exact, **faults).lock(wait_s=0), 4)
     assert not any(faults.values()) and not (await exact.get("k")).found
@@ -186,7 +186,7 @@ async def test_cancelled_waiter_never_takes_the_lock(exact):
 
 
 @served
-async def test_lock_retries_temporary_errors_until_its_wait_ends_but_not_permanent_ones(exact):
+async def test_acquiring_a_lock_retries_only_temporary_errors_and_only_until_its_timeout(exact):
     await hold(Faulty(exact, put=[refuse] * 20).lock())
     with pytest.raises(UnavailableError):
         await hold(Faulty(exact, put=[refuse] * 99).lock(wait_s=1))

@@ -129,7 +129,7 @@ def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
     run(scenario())
 
 
-def test_invalid_arguments_are_refused(tmp_path):
+def test_wait_refuses_an_invalid_version_timeout_or_key(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, exact, _):
             for after, timeout_s in ((None, 1), (-1, 1), (0, 0), (0, float("nan")), (0, "1")):
@@ -142,7 +142,7 @@ def test_invalid_arguments_are_refused(tmp_path):
 
 
 @pytest.mark.extended
-def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
+def test_waiting_on_unchanged_keys_sends_no_requests_and_cancelling_removes_the_watches(tmp_path):
     async def scenario():
         few = Settings(partitions=2, limits=Limits(in_flight=16))
         async with serving(tmp_path, few) as (cluster, exact, writer):
@@ -322,7 +322,7 @@ def test_wait_with_a_tiny_timeout_raises_a_timeout_error_not_unavailable(tmp_pat
     run(scenario())
 
 
-def test_time_out_without_a_majority_says_that_the_key_is_unavailable(tmp_path):
+def test_wait_raises_unavailable_at_its_timeout_if_most_replicas_are_down(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, _):
             task = await waiting(exact, timeout_s=6)
@@ -425,7 +425,7 @@ def test_other_threads_still_use_the_fast_path_during_a_blocking_wait(blocking):
     assert client.exact.renew("k", 5).version > waited.result().version
 
 
-def test_close_and_ctrl_c_end_a_blocking_wait(blocking):
+def test_blocking_wait_is_ended_by_ctrl_c_or_by_closing_the_client(blocking):
     cluster, client, threads = blocking
 
     def interrupt():

@@ -174,7 +174,7 @@ def test_puts_to_a_hung_cluster_all_fail_as_timed_out_or_overloaded_within_secon
     run(scenario())
 
 
-def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_puts_queued_for_too_long_fail_as_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flow_control, "MAX_WAIT_S", 0.4)
 
     async def scenario() -> None:
@@ -236,7 +236,7 @@ def test_write_with_unknown_outcome_is_not_retried() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [None, 0.1])
-def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | None) -> None:
+def test_put_many_to_a_hung_cluster_reports_timeouts_and_overload(timeout_s: float | None) -> None:
     """Sent keys time out, and keys that are still queued then are refused without being sent."""
 
     async def scenario() -> None:
@@ -417,7 +417,7 @@ def test_operations_over_memory_limit_of_client_are_refused(
     run(scenario())
 
 
-def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
+def test_count_of_queued_bytes_returns_to_zero_once_all_operations_have_ended() -> None:
     """Operations that are cancelled or time out in the queue are subtracted too."""
 
     async def scenario() -> None:
@@ -437,7 +437,7 @@ def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
     run(scenario())
 
 
-def test_batch_calls_count_toward_the_client_memory_limit_only_if_many_run_at_once(
+def test_only_a_few_concurrent_batch_calls_are_exempt_from_the_client_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A batch call only references its caller's data, so it counts only if there are many."""

@@ -74,7 +74,7 @@ def test_client_reconnects_after_a_cluster_restart_even_if_discovery_returned_no
     run(scenario())
 
 
-def test_embedded_coordinator_is_not_replaced_if_it_reconnects_during_a_cluster_lookup(tmp_path):
+def test_client_keeps_an_embedded_coordinator_that_reconnects_before_rediscovery_finishes(tmp_path):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, _, place, results):
             first = place._server
@@ -88,7 +88,7 @@ def test_embedded_coordinator_is_not_replaced_if_it_reconnects_during_a_cluster_
     run(scenario())
 
 
-def test_client_adopts_new_node_addresses_that_were_unreachable_when_it_looked_them_up(tmp_path):
+def test_client_switches_to_rediscovered_node_addresses_even_if_not_yet_connected_to_them(tmp_path):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, client, place, results):
             await start_at_new_ports(cluster, place._server.view)

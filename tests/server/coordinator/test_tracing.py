@@ -92,7 +92,7 @@ def test_trace_of_a_failed_request_contains_the_error(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_trace_from_an_older_coordinator_has_no_steps(tmp_path: Path) -> None:
+def test_tracing_omits_server_side_details_if_the_coordinator_is_too_old(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             server, traces = cluster.coordinators["c1"], list[Trace]()
@@ -180,7 +180,7 @@ def test_request_succeeds_if_the_trace_function_raises_an_error(
     assert "a client's trace callback raised an exception" in caplog.text
 
 
-def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) -> None:
+def test_tracing_does_not_change_the_error_for_an_unsupported_request(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()

@@ -152,7 +152,7 @@ def test_log_is_fsynced_in_the_background_if_durability_is_set_to_written(tmp_pa
     run(scenario())
 
 
-def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
+def test_exception_in_the_fsync_callback_is_logged_and_does_not_stop_later_fsyncs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """If fsyncs stopped, hint deliveries and transfers at this node would wait forever."""

@@ -116,7 +116,7 @@ def test_incarnations_increase_across_power_losses_although_the_clock_goes_back(
     assert machine.incarnation > before
 
 
-def test_snapshot_is_due_only_for_new_records_and_replaces_the_log(machine):
+def test_snapshot_replaces_the_log_and_is_not_repeated_without_new_records(machine):
     log = machine.log
     machine.append(b"a")
     assert not log.wants_snapshot(None)

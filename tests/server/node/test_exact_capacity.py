@@ -61,7 +61,7 @@ def test_memory_estimate_for_linearizable_keys_is_close_to_their_real_usage(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("way_out", ["expiry", "deletes"])
-def test_filling_cluster_warns_then_refuses_writes_then_frees_memory(
+def test_cluster_low_on_memory_warns_and_then_refuses_writes_until_keys_are_removed(
     tmp_path: Path, monkeypatch, way_out
 ) -> None:
     monkeypatch.setattr(exact_gc, "ID_RETENTION_MS", 2000)

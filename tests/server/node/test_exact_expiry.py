@@ -229,7 +229,7 @@ def test_expired_keys_are_collected_while_an_owner_is_down(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_replica_that_missed_a_ttl_renewal_catches_up_and_does_not_remove_the_key(
+def test_replica_that_missed_an_overwrite_fetches_the_new_value_instead_of_expiring_the_key(
     tmp_path: Path, sent
 ) -> None:
     """The new values are so large that the other owners cannot send them in one reply."""

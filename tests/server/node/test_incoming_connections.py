@@ -30,7 +30,7 @@ def is_one_of_each_pair(cluster: Loopback) -> bool:
     return len(pairs) == len(nodes) * (len(nodes) - 1) / 2 and spared(cluster) == pairs
 
 
-def test_only_one_node_of_each_pair_pings_also_after_a_restart(tmp_path: Path) -> None:
+def test_only_one_node_of_each_pair_sends_pings_even_after_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, coordinators=1) as cluster:
             await until(lambda: is_one_of_each_pair(cluster))

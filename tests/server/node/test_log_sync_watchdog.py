@@ -73,7 +73,7 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def test_watchdog_survives_signals_and_records_the_log_of_a_killed_node_as_complete(
+def test_watchdog_ignores_termination_signals_and_marks_a_killed_nodes_log_as_complete(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)

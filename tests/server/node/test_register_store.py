@@ -428,7 +428,7 @@ def test_paxos_store_that_lost_its_votes_reports_data_loss_instead_of_starting_a
     run(scenario())
 
 
-def test_startup_recreates_the_missing_file_that_records_that_the_node_has_voted_in_paxos(
+def test_node_that_has_voted_in_paxos_recreates_a_missing_voted_marker_file_at_startup(
     home: Home,
 ) -> None:
     async def scenario() -> None:

@@ -134,7 +134,7 @@ def test_snapshot_slices_together_equal_the_partition() -> None:
     assert seen == maps[0]
 
 
-def test_snapshot_pauses_limit_cpu_share_disk_time_and_bytes_per_second() -> None:
+def test_snapshot_is_throttled_by_cpu_use_by_disk_time_and_by_byte_rate() -> None:
     assert pause_after(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
     assert pause_after(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
     tenth = BYTES_PER_SECOND // 10
@@ -145,7 +145,7 @@ def test_snapshot_pauses_limit_cpu_share_disk_time_and_bytes_per_second() -> Non
     assert pause_after(0.0, 0.0, 0) == 0
 
 
-def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
 
     def rest(took_s: float, cpu_s: float, size: int) -> float:

@@ -132,7 +132,7 @@ def test_prepare_callback_of_a_queued_log_operation_runs_just_before_the_operati
     run(scenario())
 
 
-def test_only_records_queued_behind_a_failed_write_are_dropped() -> None:
+def test_failed_log_write_drops_the_records_already_queued_but_not_later_ones() -> None:
     async def scenario() -> None:
         log = Log()
         log.gate.clear()
@@ -188,7 +188,7 @@ def test_error_of_a_log_operation_is_raised_to_its_caller() -> None:
     run(scenario())
 
 
-def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
+def test_closing_the_log_writer_flushes_queued_records_and_accepts_no_more_work() -> None:
     async def scenario() -> None:
         log = Log()
         log.gate.clear()

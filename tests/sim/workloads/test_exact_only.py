@@ -34,7 +34,7 @@ def test_exact_keys_stay_linearizable_on_the_c_path_under_random_faults(seeds: r
     assert counts.undecided <= len(seeds) // 1000
 
 
-def test_seeds_draw_every_kind_of_fault_and_the_previous_feature_level() -> None:
+def test_random_simulation_plans_cover_the_expected_faults_and_the_previous_feature_level() -> None:
     rng = Random(0)
     plans = [draw_exact_plan(rng) for _ in range(1000)]
     kinds = {fault.kind for plan in plans for fault in draw_exact_faults(plan, rng)}
@@ -49,12 +49,12 @@ def test_nodes_expire_values_and_remove_tombstones_during_a_run(threshold: int) 
     assert any(run.exact.expired and run.exact.removed for run in runs)
 
 
-def test_no_garbage_is_counted_without_ttls_and_with_the_full_retention() -> None:
+def test_simulation_without_ttls_removes_no_keys_within_the_default_tombstone_retention() -> None:
     counts = run_exact(1, exact_ttl_share=0, tombstone_ms=Plan().tombstone_ms, skew_ms=0).exact
     assert counts.done and not counts.expired and not counts.removed
 
 
-def test_finished_runs_are_freed() -> None:
+def test_finished_simulations_are_freed_from_memory() -> None:
     seeds = range(7_000_000, 7_000_005)  # no other test uses these
     for seed in seeds:
         run_exact(seed)
@@ -75,14 +75,14 @@ def is_not_linearizable(seed: int) -> bool:
         "the GC watermark keeps the version of a removed key",
     ],
 )
-def test_random_seeds_expose_a_broken_rule(rule: str, monkeypatch) -> None:
+def test_random_simulations_detect_each_injected_paxos_bug(rule: str, monkeypatch) -> None:
     (BREAKS | BULK_BREAKS)[rule](monkeypatch)
     seed = next(filter(is_not_linearizable, range(300)))
     assert "t (ms)" in run_exact(seed).report()
 
 
 @needs_c
-def test_random_seeds_expose_c_code_that_accepts_an_outdated_base(tmp_path, monkeypatch) -> None:
+def test_random_simulations_detect_a_missing_ballot_check_in_c_code(tmp_path, monkeypatch) -> None:
     def with_any_timers(file: str, mutants: list[Mutant]) -> str:
         # Nodes keep the real library's timers, which have the same layout but another type.
         text = mutated(file, mutants)

@@ -168,7 +168,7 @@ def test_replaced_node_that_returns_with_an_old_hint_must_not_revive_a_deleted_k
         assert holders() == ["n4"] and not run.lost_writes()
 
 
-def test_draining_machine_is_emptied_and_not_replaced():
+def test_node_on_a_machine_that_ray_drains_is_removed_without_a_replacement():
     with started(operations=10) as run:
         run.after(1, lambda: run.ray.draining.add("m4"))
         follow_under_load(run)

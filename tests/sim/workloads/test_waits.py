@@ -21,7 +21,7 @@ NO_FAULTS = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 
 @pytest.mark.parametrize("seed", [*range(3), 2000171, 2001600, 2002517, 2003009])
-def test_waits_for_key_changes_and_ttl_renewals_stay_linearizable_under_faults(seed):
+def test_workload_that_watches_keys_and_renews_ttls_stays_linearizable_under_faults(seed):
     result = run_waiting(seed)
     assert result.ok, result.wrong
 

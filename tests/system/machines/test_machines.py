@@ -341,7 +341,7 @@ def test_cluster_restarts_while_one_machine_is_powered_off(carts: Machines) -> N
     print({"whole_s": wait(lambda: is_whole(carts), 180, "a whole cluster")})
 
 
-def test_node_follows_its_machine_to_new_address(carts: Machines) -> None:
+def test_node_restarts_with_its_data_after_its_machine_changes_address(carts: Machines) -> None:
     """A node moves when its machine returns with its disk at a new address, as in Kubernetes."""
     carts.store("put -c carts moved yes")
     host = carts.hosts["m3"]

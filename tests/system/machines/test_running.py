@@ -19,7 +19,7 @@ def watched(*seen: tuple[float, str, dict[str, Any]]) -> Watched:
     return watch
 
 
-def test_status_history_gives_the_time_until_a_condition_first_held() -> None:
+def test_status_history_measures_how_long_a_condition_took_to_become_true() -> None:
     watch = watched(
         (1.0, "n1", report()),
         (2.0, "c1", report("n2")),
@@ -35,7 +35,7 @@ def test_status_history_gives_the_time_until_a_condition_first_held() -> None:
     )
 
 
-def test_suspicions_are_reported_with_start_and_duration() -> None:
+def test_status_history_lists_when_and_for_how_long_each_node_was_suspected_to_be_down() -> None:
     watch = watched(
         (1.0, "c1", report("n1")),
         (2.0, "c1", report("n1", "n2")),

@@ -173,7 +173,7 @@ def test_members_with_the_same_version_but_another_feature_level_are_restarted(
     assert fake.done == ["n2", "c1"] == list(upgrade.turns)
 
 
-def test_installed_build_with_another_feature_level_is_refused(fake: FakeCluster) -> None:
+def test_upgrade_refuses_an_installed_build_of_the_wrong_feature_level(fake: FakeCluster) -> None:
     fake.found["n2"] = replace(fake.found["n2"], installed_level=5)
     with pytest.raises(BadRequestError, match=rf"found {VERSION} \(level 5\) instead of level \d"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)

@@ -94,7 +94,7 @@ def test_members_and_clients_connect_with_tls_1_3(on_net: Any, how: str) -> None
         assert net.ends.all() == [[n, b"x" * 20_000] for n in range(50)] * 2
 
 
-def test_client_uses_tls_directly_after_the_first_redirect(on_net: Any, how: str) -> None:
+def test_client_remembers_that_the_server_requires_tls(on_net: Any, how: str) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how))
@@ -133,7 +133,7 @@ def test_client_of_the_first_release_gets_an_upgrade_message(on_net: Any, how: s
         assert len(received[0]) == 4
 
 
-def test_wrong_secret_is_refused_as_wrong_token(on_net: Any, how: str) -> None:
+def test_tls_connection_with_a_wrong_cluster_secret_is_refused(on_net: Any, how: str) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how))
@@ -421,7 +421,7 @@ def test_slow_connection_is_not_closed_as_stalled(on_net: Any, how: str) -> None
         assert connection.connected
 
 
-def test_connection_that_accepts_no_data_is_closed(on_net: Any, how: str) -> None:
+def test_server_closes_the_connection_of_a_client_that_stops_reading(on_net: Any, how: str) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how, stall_s=0.2))

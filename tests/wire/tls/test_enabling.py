@@ -51,7 +51,7 @@ def enable_tls(cluster: dynamo_ray.Cluster, folder: Path, monkeypatch: pytest.Mo
     assert result.turns == ("n2", "n3", "n4", "c1")
 
 
-def test_cluster_changes_to_tls_under_load_without_failed_requests(
+def test_enabling_tls_under_load_causes_no_failed_requests(
     ray_here: str, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, authority: Any
 ) -> None:
     monkeypatch.setattr(sessions, "REFRESH_S", 0.5)
