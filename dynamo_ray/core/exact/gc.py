@@ -112,7 +112,7 @@ class GarbageCollector:
         quota, pause_ms = scale * REMOVALS_PER_STEP, scale * PAUSE_MS
         extra, self._operations = REMOVALS_PER_OPERATION * self._operations, 0
         self._back_off()
-        self._schedule(self._walk(), timing)
+        self._schedule(self._walk(scale * CHECKS_PER_STEP), timing)
         max_checks = scale * CHECKS_PER_STEP + 2 * extra
         if due := self._acceptor.timers.pop_due(now_ms, max_checks):
             self._remover.rules.enqueue(self._acceptor, due, timing, self._queues)
@@ -189,16 +189,18 @@ class GarbageCollector:
         stored = self._acceptor.registers.maps[partition]
         return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
 
-    def _walk(self) -> Keys:
-        """Return the next batch of a scan of all stored keys for garbage."""
+    def _walk(self, most: int) -> Keys:
+        """Continue the scan of all stored keys for garbage, and return up to `most` of them."""
         batch: Keys = {}
-        while len(batch) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
+        while most and (self._walking[1] or self._unseen):
             if not self._walking[1]:
                 partition = self._unseen.pop()
                 self._walking = partition, list(self._acceptor.registers.maps[partition])
             partition, keys = self._walking
-            batch |= dict.fromkeys(keys[-CHECKS_PER_STEP:], partition)
-            del keys[-CHECKS_PER_STEP:]
+            taken = keys[-most:]
+            del keys[-most:]
+            batch |= dict.fromkeys(taken, partition)
+            most -= len(taken) or 1  # thousands of empty partitions take time too
         return batch
 
     def _schedule(self, changed: Keys, timing: Timing) -> None:
@@ -216,10 +218,13 @@ class GarbageCollector:
     def _find_ranks(self) -> dict[int, int]:
         """Return {owned partition: this node's index among its reachable owners}."""
         ring, down = self._ring, self._unreachable - {self._me}
-        owned = [slot // ring.copies for slot in ring.slots_of(self._me)]
-        return {
-            p: [one for one in ring.owners(p) if one not in down].index(self._me) for p in owned
+        ranks = {
+            owners: [one for one in owners if one not in down].index(self._me)
+            for owners in ring.route_owners
+            if self._me in owners
         }
+        owned = [slot // ring.copies for slot in ring.slots_of(self._me)]
+        return {partition: ranks[ring.owners(partition)] for partition in owned}
 
     def _dequeue(self, kind: Garbage, most: int) -> dict[tuple[bytes, ...], Keys]:
         """Dequeue up to `most` keys, grouped by their owners. Skip partitions that must wait."""

@@ -292,3 +292,24 @@ def test_acceptor_reply_waits_until_the_latest_change_of_its_key_is_fsynced():
     registers.on_synced(first.position)
     assert must_wait(registers, b"twice") and must_wait(registers, META_KEY)
     assert not must_wait(registers, b"once")
+
+
+def test_removed_keys_and_their_gc_watermark_are_logged_in_one_record():
+    record = Registers([{b"removed": b"tombstone"}]).remove([(0, b"removed", None)], WATERMARK)
+    assert (record.keys, record.states) == ([b"removed", META_KEY], [None, b"higher watermark"])
+
+
+def test_rollback_restores_metadata_that_one_record_changed_twice():
+    registers = Registers([{META_KEY: b"synced"}])
+    registers.put([(0, META_KEY, b"new acceptor ids"), (0, META_KEY, b"higher reserved ballot")])
+    registers.on_failed(cut_back=True)
+    assert registers.maps == [{META_KEY: b"synced"}]
+
+
+def test_garbage_collector_learns_of_unlogged_promises_and_of_rolled_back_removals():
+    registers = Registers([{b"removed": b"tombstone"}, {}])
+    registers.remove([(0, b"removed", None)], WATERMARK)
+    registers.take_changed()
+    registers.on_failed(cut_back=True)
+    registers.promise((1, b"promised"), b"promise")
+    assert registers.take_changed() == {b"removed": 0, META_KEY: 0, b"promised": 1}
