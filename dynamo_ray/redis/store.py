@@ -94,15 +94,16 @@ class Store:
 
     async def pages(
         self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
-    ) -> AsyncIterator[Sequence[bytes]]:
+    ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
         """Yield sorted pages of the keys after `after` that begin with `prefix`.
 
-        Pages may be empty, and leave out the keys that hold dynamo_ray's internal data.
+        Each comes with the key after which the next page begins, or None for the last page. Pages
+        may be empty, and leave out the keys that hold dynamo_ray's internal data.
         """
         size = min(first_size, PAGE_KEYS)
         while True:
             page = await self._page(ClientRange(prefix, after, size, 0, True))
-            yield await self._without_own(page.keys)
+            yield await self._without_own(page.keys), None if page.last else page.end
             if page.last:
                 return
             # Deleted keys count toward a page's size, and there may be many more of them.

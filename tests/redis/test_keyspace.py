@@ -142,3 +142,22 @@ def test_keys_command_still_lists_a_key_that_one_replica_wrongly_considers_expir
                 timers.start_ttl(place, right)
 
     run(scenario())
+
+
+def test_scan_over_many_deleted_keys_takes_several_calls_and_misses_no_live_key(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("dynamo_ray.redis.store.PAGE_KEYS", 5)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, exact = await cluster.redis(), (await cluster.connect()).exact
+            live = [b"%03d" % number for number in (39, 40, 199)]
+            await exact.delete_many([b"%03d" % number for number in range(200)])
+            await exact.put_many(dict.fromkeys(live, b"v"))
+            replies = [await redis("SCAN 0")]
+            while replies[-1][0] != b"0" and len(replies) < 20:
+                replies.append(await redis(f"SCAN {int(replies[-1][0])}"))
+            assert [key for _, keys in replies for key in keys] == live and len(replies) >= 5
+
+    run(scenario())

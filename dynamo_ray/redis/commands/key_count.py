@@ -38,7 +38,7 @@ class KeyCount:
     async def _count(self) -> None:
         began = runtime.monotonic()
         try:
-            sizes = [len(page) async for page in self._store.pages()]
+            sizes = [len(page) async for page, _ in self._store.pages()]
             self.latest, is_cheap = sum(sizes), len(sizes) == 1
         except CommandError:
             self.latest, is_cheap = None, False

@@ -13,8 +13,10 @@ from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import OK, Reply
 from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.store import PAGE_KEYS
 
 DEFAULT_COUNT = 10
+SPARE_PAGES = 8  # that one SCAN may read beyond its COUNT, to get past deleted and expired keys
 KEYS_PER_CHECK = 20  # matching one key can take some milliseconds
 TOO_MANY_KEYS = (
     "ERR too many keys for one reply; use SCAN with a smaller COUNT, and keep to one connection"
@@ -53,14 +55,17 @@ async def scan(session: Session, words: Words) -> Reply:
     cursors = session.server.cursors
     position = cursors.position(int(words[1]))
     found, left = Matches(pattern, session.budget), position.page_size(count)
+    pages_left = left // PAGE_KEYS + position.page_size(SPARE_PAGES)
     # One key more than wanted shows whether the scan is complete.
-    async for keys in session.server.store.pages(pattern.prefix, position.after, left + 1):
+    async for keys, end in session.server.store.pages(pattern.prefix, position.after, left + 1):
         found.add(keys[:left])
         if keys[:left]:
             position = position._replace(after=keys[:left][-1])
         if len(keys) > left:
             return [b"%d" % cursors.remember(position), found.keys]
-        left -= len(keys)
+        left, pages_left = left - len(keys), pages_left - 1
+        if pages_left == 0 and end is not None:
+            return [b"%d" % cursors.remember(position._replace(after=end)), found.keys]
     return [b"0", found.keys]
 
 
@@ -80,18 +85,18 @@ async def keys(session: Session, words: Words) -> list[bytes]:
     session.budget.check_slow()
     pattern = Pattern(words[1])
     found = Matches(pattern, session.budget)
-    async for page in session.server.store.pages(pattern.prefix):
+    async for page, _ in session.server.store.pages(pattern.prefix):
         found.add(page)
     return found.keys
 
 
 async def dbsize(session: Session, words: Words) -> int:
-    return sum([len(page) async for page in session.server.store.pages()])
+    return sum([len(page) async for page, _ in session.server.store.pages()])
 
 
 async def randomkey(session: Session, words: Words) -> bytes | None:
     chosen, seen = None, 0
-    async for page in session.server.store.pages():
+    async for page, _ in session.server.store.pages():
         seen += len(page)
         if page and (at := runtime.rng().randrange(seen)) < len(page):
             chosen = page[at]
@@ -104,7 +109,7 @@ async def flush(session: Session, words: Words) -> Reply:
         raise CommandError(SYNTAX)
     store, has_begun = session.server.store, False
     try:
-        async for page in store.pages():
+        async for page, _ in store.pages():
             has_begun = True
             await store.results([Step(key, delete, (), True) for key in page])
     except CommandError as error:
