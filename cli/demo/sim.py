@@ -18,7 +18,7 @@ def run(
     seed: int = option("Random seed. The same seed gives the same run.", default=...),
     as_json: bool = JSON,
     workload: str = option(
-        "The clients: mixed, shared, waits, first_seen or following.", default="mixed"
+        "The clients: mixed, exact, shared, waits, first_seen or following.", default="mixed"
     ),
 ) -> None:
     """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
