@@ -188,7 +188,13 @@ class Generator(random.Random):
 
     def write(self, held: Content) -> tuple[Any, ...]:
         """Return the kind, value, condition, TTL and id of an operation on `held`."""
-        kind = self.mostly(self.one_of(Kind.ADD, Kind.ADD, *sorted(BULK_KINDS)), *Kind, 99)
+        kind = self.mostly(
+            self.one_of(
+                Kind.ADD, Kind.ADD, *[Kind.GET] * 4 * bool(held.ttl_ms), *sorted(BULK_KINDS)
+            ),
+            *Kind,
+            99,
+        )
         version = self.near(held.version)
         condition = self.one_of(0, version, IF_PRESENT, IF_INTEGER, if_absent_since(version))
         ahead, old = self.id(MAX_AHEAD_MS), self.id(-2 * ID_RETENTION_MS)
@@ -197,7 +203,13 @@ class Generator(random.Random):
             self.mostly(self.choice(VALUES), None, held.value),
             self.one_of(None, self.mostly(condition, MAX_SUM, NO_SUM)),
             self.one_of(0, 0, 1, 1000, KEEP_TTL),
-            self.mostly(self.id(0), held.forgotten, held.done[:16] or NO_ID, ahead, old),
+            self.mostly(
+                b"" if kind == Kind.GET else self.id(0),
+                held.forgotten,
+                held.done[:16] or NO_ID,
+                ahead,
+                old,
+            ),
         )
 
     def proposal(self, held: Content) -> tuple[Any, ...]:

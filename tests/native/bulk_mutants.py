@@ -120,7 +120,10 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
     "propose.c": [
         ("!overflow", "1"),
         ("*number <= INT64_MAX", "1"),
-        ("write->id.size == OPERATION_ID_SIZE", "write->id.size > OPERATION_ID_SIZE"),
+        ("OPERATION_ID_SIZE", "OPERATION_ID_SIZE + 1"),
+        ("EXACT_GET ? `0`", "write->id.size"),
+        ("before.version == held.version", "0", "1"),
+        ("version = `is_get`", "0"),
         ("return `wall_ms` &&", "1"),
         ("MAX_AHEAD_MS", "MAX_AHEAD_MS - 1", "MAX_AHEAD_MS + 1"),
         ("kind == EXACT_PUT", "0"),

@@ -29,7 +29,7 @@ from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import PendingOperation, PendingRequest, operation_at
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, LocalCaller, Reply, ReplyTo, Send
-from dynamo_ray.core.messages.exact import ExactDone, Operate, Outcome
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import Accept, Accepted
 from dynamo_ray.core.messages.unions import PeerResult
@@ -224,7 +224,7 @@ class BulkProposer(Proposer):
         out: list[Effect] = []
         for at, (row, place) in enumerate(zip(bulk.rows, bulk.places, strict=True)):
             assert place not in self._rounds, "a key is in one round at a time"
-            is_proposed = refusals[at] < bulk.asked
+            is_proposed = refusals[at] < bulk.asked and bulk.message.kinds[row] != Kind.GET
             write = PendingOperation(request, row, operation_at(bulk.message, row), is_proposed)
             self._rounds[place] = PaxosRound(place, [write])
             self._pause(self._rounds[place], out)

@@ -47,7 +47,7 @@ from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 OVERWRITES = frozenset({Kind.PUT, Kind.SET, Kind.DELETE})
-BULK_KINDS = OVERWRITES | {Kind.ADD, Kind.EXPIRE, Kind.RENEW}
+BULK_KINDS = OVERWRITES | {Kind.ADD, Kind.EXPIRE, Kind.RENEW, Kind.GET}
 MAX_BULK_IDS = 64  # a key with more stored ids is busy, and gains more from sharing its rounds
 Prepared = tuple[bytes, bytes]  # the ballot promised for a key's next write, and that of its last
 # A write in a bulk round: its row in the request, the key's place and Prepared; the key, partition,
@@ -145,7 +145,9 @@ def _propose(
         return None
     before = expired(held) if held.is_expired(age_ms) else held
     after, result = apply(before, operation)
-    if after is before:  # a refusal or a stored result needs a majority's registers
+    # A get must commit the expiry that it finds, so it is a write of the tombstone.
+    commits_expiry = operation.kind == Kind.GET and not operation.id and before is not held
+    if after is before and not commits_expiry:  # any other result needs a majority's registers
         return None
 
     ballot, previous = state.prepared.get(place, (NO_BALLOT, NO_BALLOT))
@@ -158,7 +160,7 @@ def _propose(
         if not promise_unlogged(acceptor, place, register, ballot):
             return None
     state.prepared.pop(place, None)
-    after = pruned(after)
+    after = after if commits_expiry else pruned(after)
     (clock,) = TIME.unpack_from(max(after.forgotten, operation.id))
     prepared = meta.acceptor_ids + state.following, ballot
     answer = result.version, result.value, remaining_ms(before, after, age_ms), clock

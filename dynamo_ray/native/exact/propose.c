@@ -30,7 +30,8 @@ static bool read_write(const Proposer *proposer, Py_ssize_t row, Write *write) {
            (!write->has_condition || read_int(condition, &write->condition)) &&
            read_count(cell(columns, TTLS, row), &write->ttl_ms) &&
            read_count(proposer->settled_ms, &write->settled_ms) &&
-           read_slice(cell(columns, IDS, row), &write->id) && write->id.size == OPERATION_ID_SIZE;
+           read_slice(cell(columns, IDS, row), &write->id) &&
+           write->id.size == (write->kind == EXACT_GET ? 0 : OPERATION_ID_SIZE);
 }
 
 static bool is_ahead(const Write *write, long long wall_ms) {
@@ -92,15 +93,20 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
     uint64_t age_ms = 0;
     Write write;
     Written written;
-    if (!read_write(proposer, row, &write) || is_ahead(&write, proposer->wall_ms)) return NULL;
+    if (!read_write(proposer, row, &write) || write.id.ptr == NULL) return NULL;
+    bool is_get = write.kind == EXACT_GET; /* proposed only if it must commit an expiry */
+    if (is_get) write.id.ptr = NO_ID;
+    if (is_ahead(&write, proposer->wall_ms)) return NULL;
     if (PySequence_Contains(proposer->in_rounds, place) != 0) return NULL;
     if (PySequence_Contains(proposer->in_bulk, place) != 0) return NULL;
     if (own->accepted.size && !decode_content(own->content, &held)) return NULL;
     if (held.ttl_ms &&
         !observe_age(&proposer->acceptor, own->place, &held, proposer->now_ms, &age_ms))
         return NULL;
-    const Content before = after_expiry(held, age_ms), *after = &written.content;
-    if (!apply_write(&before, &write, &written)) return NULL;
+    if (is_get && held.done.size >= sizeof written.done) return NULL;
+    const Content before = after_expiry(held, age_ms), *after = is_get ? &before : &written.content;
+    if (is_get ? before.version == held.version : !apply_write(&before, &write, &written))
+        return NULL;
     if (after->version < held.version) return NULL; /* it has overflowed */
 
     PyObject *prepared = PyDict_GetItem(proposer->prepared, place);
@@ -112,7 +118,8 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
         if ((ballot = promise_ballot(proposer, own)) == NULL) return NULL;
         base = latest_ballot(own);
     }
-    unsigned long long version = after->version, left_ms = remaining_ms(&before, after, age_ms);
+    unsigned long long version = is_get ? 0 : after->version;
+    unsigned long long left_ms = remaining_ms(&before, after, age_ms);
     unsigned long long clock = Py_MAX(read_u64(after->forgotten), read_u64(write.id.ptr));
     PyObject *proposal = Py_BuildValue(
         "nO(NO)OOONNKNKK", row, place, new_ballot(own->acceptor_ids, proposer->following), ballot,

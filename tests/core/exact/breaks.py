@@ -427,6 +427,9 @@ bulk_break(
     "True",
 )
 bulk_break("a failed condition is not proposed", bulk_rules._propose, "after is before", "False")
+bulk_break("a get of a live value is not proposed", bulk_rules._propose, "before is not held", "1")
+bulk_break("a get commits an expiry in one round trip", bulk_rules._propose, "Kind.GET", "None")
+bulk_break("a failed get is never of unknown outcome", BulkProposer._abandon, "Kind.GET", "None")
 bulk_break("a retry is not proposed", BulkProposer.on_operate, " or message.again", "")
 bulk_break(
     "an id from the future is not proposed",

@@ -146,8 +146,9 @@ class Stage(World):
         return record[2], record[4]
 
     def send(self, by: int, *keys: bytes, value: bytes = b"1", kind: Kind = Kind.ADD) -> list[Any]:
-        """Send one request that writes `keys`, outside the history. Return a list for its reply."""
-        rows = [(key, 0, kind, value, None, 0, self.new_id()) for key in keys]
+        """Send one request for `keys`, outside the history. Return a list for its reply."""
+        new_id = bytes if kind is Kind.GET else self.new_id
+        rows = [(key, 0, kind, value, None, 0, new_id()) for key in keys]
         request, replies = Operate(*map(list, zip(*rows, strict=True))), list[Any]()
         node = self.nodes[by].node
         self.ask(self.caller, node, request, lambda *end: replies.append(end[2]), 10_000, 5000)

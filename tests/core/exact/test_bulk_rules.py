@@ -425,6 +425,37 @@ def proposer_overestimates_an_age(s: BulkStage) -> None:
     s.put(0, b"second", 0)
 
 
+def expire_unnoticed(s: BulkStage) -> None:
+    """Let the key's value expire on nodes that collect no garbage."""
+    for node in s.nodes:
+        node.owner._remover.remove = lambda *_: []
+    s.do(0, Kind.PUT, b"x", ttl_ms=100)
+    s.go(200)
+    s.sent.clear()
+
+
+@scenario("a get of a live value is not proposed")
+def get_of_a_live_value(s: BulkStage) -> bool:
+    s.put(0, b"x")
+    s.sent.clear()
+    return s.get(0) == b"x" and Accept not in map(type, s.sent)
+
+
+@scenario("a get commits an expiry in one round trip")
+def get_of_an_expired_value(s: BulkStage) -> bool:
+    expire_unnoticed(s)
+    return s.get(0) is None and set(map(type, s.sent)) == {Accept}
+
+
+@scenario("a failed get is never of unknown outcome")
+def get_of_an_expired_value_without_a_majority(s: BulkStage) -> bool:
+    expire_unnoticed(s)
+    s.only(0)
+    replies = s.send(0, b"k", value=None, kind=Kind.GET)
+    s.go(10_000)
+    return replies[0].failures[0].code == Code.UNAVAILABLE
+
+
 @scenario("a round has a size limit")
 def large_values(s: BulkStage) -> bool:
     replies = s.send(0, b"a", b"b", b"c", value=bytes(6000), kind=Kind.PUT)
