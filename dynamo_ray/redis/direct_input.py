@@ -11,7 +11,7 @@ from dynamo_ray.wire.event_loop import InlineLoop
 
 
 class Receiver(NamedTuple):
-    """The methods that the event loop calls on a connection that is bound to no fast path."""
+    """The callbacks through which the event loop's C code hands a socket's input to Python."""
 
     data_received: Callable[[bytes], None]
     abort: Callable[[str], None]  # after `data_received` has raised
@@ -20,10 +20,10 @@ class Receiver(NamedTuple):
 def read_directly(
     transport: asyncio.Transport, on_input: Callable[[bytes], None], on_bug: Callable[[], None]
 ) -> Callable[[], None] | None:
-    """Pass the transport's input to `on_input`. Return the function that ends this, or None.
+    """Have C code read the socket and call `on_input`. Return a function that stops the reading.
 
-    None means that the loop has no C code. The transport still handles pauses, errors and the end
-    of the input, and may read while it has unsent output.
+    Returns None if the event loop does not support this. `transport` still handles pauses, errors
+    and the end of the input, and may read the socket itself while it has unsent output.
     """
     loop = asyncio.get_running_loop()
     if not isinstance(loop, InlineLoop):

@@ -26,7 +26,7 @@ class Dispatcher(Session):
     """A Redis client's Session, extended to validate commands and to start or queue them."""
 
     def may_overlap(self, words: Words) -> bool:
-        """Return whether a command may begin while earlier commands on keys are in flight."""
+        """Return whether a pipelined command may start before earlier reads and writes finish."""
         command = COMMANDS.get(words[0].upper())
         # Scripts, which name no keys in the table, and LCS run one by one, because they are slow.
         is_quick = command is not None and command.is_on_keys and command.name != "lcs"

@@ -59,7 +59,7 @@ class Parser:
         return not self._left
 
     def unread(self, commands: bytes) -> None:
-        """Put encoded commands at the front of the input buffer, which must be wholly unparsed."""
+        """Prepend `commands` to the input buffer. Call only before any of the buffer is parsed."""
         self._data = commands + self._data
 
     def feed(self, chunk: bytes) -> None:

@@ -1,6 +1,6 @@
 """Runs the commands of one Redis connection, and produces their replies in order.
 
-Consecutive commands on keys run as one batch (a "window"). Any other command runs after that batch.
+Consecutive reads and writes of keys form one batch (a "window"). Other commands wait for it to end.
 """
 
 from __future__ import annotations
@@ -107,8 +107,8 @@ class Pipeline:
     def begin_quick_write(self, data: bytes) -> bool:
         """Start `data` on a fast path and return True if it is one simple write, like SET or INCR.
 
-        This skips the parser, the session's checks and the window. So the connection must be idle,
-        logged in and outside a transaction.
+        The fast path skips the full parser, the session's checks and the batching of pipelined
+        commands. So the connection must be idle, logged in and outside a transaction.
         """
         if self._fails_until:
             return False
@@ -128,7 +128,7 @@ class Pipeline:
         return True
 
     def as_job(self) -> QuickJob:
-        """Return the running plain write as a job."""
+        """Convert the pending fast-path SET or increment to a Job for the scheduler's slow path."""
         return self._quick_job(self._plain_input.split(b"\r\n")[2::2])
 
     def on_applied(self, total: bytes | None) -> None:

@@ -1,7 +1,7 @@
-"""Recognises a lone SET without options, INCR or INCRBY, which the replicas can run by themselves.
+"""The fast path's parser for a single INCR, INCRBY, or SET without options.
 
-Such a command skips the parser and the command's function, so this module must produce the same
-write as they do. It leaves every command that they might refuse to them.
+It bypasses the full parser and the command handlers, so it must build the same write as they would.
+Any command that might be invalid is left to the slow path.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MAX_DIGITS = 18  # so many always fit into 64 bits
 
 
 def plain_write(data: bytes, limits: Limits) -> tuple[str, bytes, WriteFields] | None:
-    """Return the command's name, key and write if `data` is one plain write, or else None."""
+    """Parse one simple SET, INCR or INCRBY into (name, key, write). Return None for other input."""
     if len(data) > SHORT_BYTES:
         return None
     write: WriteFields

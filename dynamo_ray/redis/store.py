@@ -125,7 +125,7 @@ class Store:
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
         """Return whether the commands started at `began` seem to have timed out in the cluster.
 
-        That is assumed if one failed with ClusterError and over half of the time-out has passed.
+        True if any reply is a ClusterError and more than half of the time-out has passed.
         """
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)

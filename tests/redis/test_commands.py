@@ -216,7 +216,7 @@ def test_fast_path_accepts_only_input_made_of_complete_get_commands():
     assert not any(map(keys_of_gets, odd + cut))
 
 
-def test_get_skips_the_fast_path_in_a_transaction_with_replies_off_or_after_partial_input(tmp_path):
+def test_get_takes_the_slow_path_after_multi_or_client_reply_skip_or_a_partial_command(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, get = await cluster.redis(), request("GET", "a")

@@ -189,7 +189,7 @@ def test_thousands_of_idle_connections_take_little_memory(tmp_path, monkeypatch)
 
 
 @in_both_ways
-def test_a_connection_over_the_limit_is_told_so(tmp_path, run):
+def test_client_over_the_connection_limit_gets_an_error_and_is_disconnected(tmp_path, run):
     async def scenario():
         async with serving(tmp_path) as cluster:
             server = cluster.server()

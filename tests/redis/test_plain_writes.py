@@ -41,7 +41,7 @@ def parsed_write(data):
     return command.name, cell.key, cell.write()
 
 
-def test_fuzzed_input_is_a_plain_write_only_if_the_parsed_command_makes_the_same_write():
+def test_fast_path_builds_the_same_write_as_the_slow_path_for_any_fuzzed_input_it_accepts():
     rng, names = Random(1), set()
     for _ in range(20_000):
         data = request(
@@ -100,5 +100,5 @@ def random_history(seed, has_plain_writes):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_plain_writes_give_the_same_requests_and_replies_as_jobs_under_random_failures(seed):
+def test_fast_and_slow_write_paths_give_the_same_requests_and_replies_under_random_failures(seed):
     assert random_history(seed, True) == random_history(seed, False)

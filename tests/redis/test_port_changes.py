@@ -113,7 +113,7 @@ def test_invalid_port_is_refused(port) -> None:
         dynamo_ray.start("x", redis_port=port)
 
 
-def test_later_starts_keep_the_port_until_it_is_changed(tmp_path, store) -> None:
+def test_redis_port_setting_survives_restarts_until_it_is_changed(tmp_path, store) -> None:
     folder = tmp_path / "x"
     cluster_id = start(folder).config.cluster_id
     assert not store and "redis" not in (folder / "CLUSTER.json").read_text()
@@ -148,7 +148,7 @@ def test_start_refuses_a_redis_port_if_the_cluster_encrypts_without_certificates
     assert start(tmp_path / "x", encrypt="secret", redis_port="off").redis_port is None
 
 
-def test_start_refuses_port_in_use_before_it_creates_anything(tmp_path, taken, monkeypatch) -> None:
+def test_start_creates_nothing_if_the_redis_port_is_taken(tmp_path, taken, monkeypatch) -> None:
     monkeypatch.setattr(
         "dynamo_ray.actors.ray_cluster.ray_selection.is_chosen", lambda address: False
     )
@@ -172,7 +172,7 @@ def test_port_change_is_stored_in_ray_and_saved_for_the_next_start(fake) -> None
     assert fake.port is None is redis_port_in(fake.folder)
 
 
-def test_change_to_port_in_use_keeps_the_old_port(fake, taken) -> None:
+def test_redis_port_stays_unchanged_if_the_new_port_is_taken(fake, taken) -> None:
     port_changes.change("x", port := free_port())
     with pytest.raises(BadRequestError, match=f"another program uses port {taken}"):
         port_changes.change("x", taken)

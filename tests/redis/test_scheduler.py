@@ -312,7 +312,7 @@ def test_reads_are_retried_in_smaller_batches_if_the_reply_exceeds_the_size_limi
 
 @pytest.mark.parametrize("line", ["GET k%d", "SET k%d 1"])
 @pytest.mark.parametrize("limits, most", [({}, MAX_KEYS), ({"batch_keys": 100}, 100)])
-def test_requests_stay_within_the_limits_on_their_keys(line, limits, most):
+def test_batch_with_too_many_keys_is_split_into_two_requests(line, limits, most):
     driver = Driver(**limits)
     for n in range(most + 1):
         driver.add(line % n)

@@ -102,7 +102,7 @@ def test_garbage_of_earlier_scripts_does_not_count_toward_the_memory_limit(evalu
     assert [evaluate(source) for _ in range(3)] == [40] * 3
 
 
-def test_commands_of_a_script_take_no_round_trip(evaluate, monkeypatch):
+def test_redis_calls_in_a_lua_script_need_no_round_trip_to_the_coordinator(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
     sent, send = [], socket.socket.send
     monkeypatch.setattr(socket.socket, "send", lambda *all_: sent.append(1) or send(*all_))
@@ -230,7 +230,7 @@ def test_metamethods_of_a_table_returned_by_a_lua_script_do_not_run(evaluate):
 @pytest.mark.parametrize(
     "name", "python os io debug require load loadstring dofile setfenv getfenv _G coroutine".split()
 )
-def test_script_has_no_access_to_the_process(evaluate, name):
+def test_lua_sandbox_blocks_unsafe_globals(evaluate, name):
     error = str(evaluate(f"return {name}"))
     assert f"nonexistent global variable '{name}'" in error or f"{name} is not supported" in error
 

@@ -44,7 +44,7 @@ def test_coordinator_that_is_down_is_not_reported_as_a_redis_port_problem() -> N
     assert not redis_status([coordinator(state="down"), with_redis("c2")]).problems
 
 
-def test_redis_url_contains_the_token_and_asking_for_it_raises_if_the_port_is_not_open() -> None:
+def test_building_the_redis_url_embeds_the_token_or_raises_if_the_port_is_closed() -> None:
     url = urlsplit(redis_status([with_redis()]).url_with("a/b@c\n"))
     assert (url.username, unquote(url.password), url.hostname) == ("default", "a/b@c", "10.0.0.1")
     with pytest.raises(BadRequestError, match="is off; switch it on"):

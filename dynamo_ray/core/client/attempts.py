@@ -3,9 +3,9 @@
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
 is tried in parallel. Resending a put is safe, because nodes recognise its put id.
 
-Nodes record the ids of puts flagged as retries, so that a delayed duplicate does not show up as a
-new write (rule one-event in docs/internals/invariants.md). A first attempt lacks that flag. So if
-it succeeds after a retry was sent, the client repeats it with the flag.
+Nodes record the id of a put that is flagged as a retry. So if the unflagged first attempt
+succeeds after a retry was sent, the client sends the put once more, with the flag. Otherwise the
+delayed retry could show up as a new write (rule one-event in docs/internals/invariants.md).
 
 Retries are limited, so that they do not multiply the load during an outage:
 
@@ -185,7 +185,7 @@ class Attempts(Generic[C]):
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _lacks_mark(self, request: ClientRequest | None) -> bool:
-        """True if `request` is a put's first attempt, and a retry went to another coordinator."""
+        """True if `request` is a put with no retry flag, and another coordinator got a retry."""
         if not isinstance(request, ClientPut) or request.options.again:
             return False
         is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]

@@ -14,12 +14,12 @@ R = TypeVar("R")
 class BatchPolicy(NamedTuple):
     """The rules for how long to hold back queued operations, so that they form larger batches.
 
-    Sending pauses while `max_fresh` requests are in flight. Requests older than `fresh_s` are not
-    counted, so that a hung node delays no other keys. `max_in_flight` counts all requests.
+    Sending pauses while `max_in_flight` requests are in flight, or `max_fresh` recent ones. A
+    request is recent for `fresh_s` seconds, so a hung node delays other keys only that long.
 
     After a reply to k operations, the queue waits for k new ones, as callers often send again at
-    once. It does so only if the batch would reach the smallest size in `gathered`. The wait ends at
-    the largest size, after `max_gather_s`, or after `gather_share` of the last request's duration.
+    once. `gathered` is the range of batch sizes worth waiting for. The wait is limited to
+    `max_gather_s`, and to the fraction `gather_share` of the last request's duration.
     """
 
     max_in_flight: float = math.inf

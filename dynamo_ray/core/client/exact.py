@@ -1,17 +1,17 @@
-"""The client side of exact (linearizable) keys, for Python, the Redis server and `first_seen`.
+"""Client logic for exact (linearizable) keys: builds requests, and makes retries safe.
 
     begin ─► request ─► on_reply ─┬─ a result, or a failure that is final ─► end
       ▲         ▲                 │
       │         └── same id ──────┤ the outcome is unknown
       └── end ───── new id ───────┘ `may_retry`: the write was not applied
 
-Owners apply each operation id at most once. To avoid applying a write twice, a retry gets a new id
-only if the write was refused (rule known-outcomes). Each request tells the owners which operations
-have finished, so that the owners can forget those ids.
+A key's replicas apply each operation id at most once. To avoid applying a write twice, a retry gets
+a new id only if the write was refused (rule known-outcomes). Each request tells the replicas which
+operations have finished, so that they can forget those ids.
 
 The Python client's requests cross the network, so after a temporary refusal it resends the same ids
-(attempts.py), and takes new ids only if their timestamps were refused. The writes of `first_seen`
-are idempotent, so it may repeat any of them.
+(attempts.py), and takes new ids only if their timestamps were refused. The deduplication call
+`first_seen` may repeat any write, because its writes are idempotent.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OUTCOME_UNKNOWN = frozenset({Code.UNKNOWN, Code.TOO_LONG})
 
 
 def may_retry(code: int, is_write: bool) -> bool:
-    """Return whether a failed operation is safe to repeat as a new one, and may succeed then."""
+    """Return whether a retry with a new operation id is safe and useful after error `code`."""
     return not is_write if code in OUTCOME_UNKNOWN else code in TRANSIENT
 
 
@@ -67,12 +67,12 @@ class ExactClient:
     """Builds requests for linearizable writes, with timestamped ids that identify retries.
 
     By default, the timestamps follow the cluster's time, as reported in replies. With
-    `keeps_own_time` they follow the local clock, unless `begin` is given `is_corrected`. Servers
-    use their local clock because the age of TTLs and tombstones is computed from the timestamps,
-    and any client with a wrong clock can skew the cluster's time.
+    `keeps_own_time` they follow the local clock. Servers set that option, because the timestamps
+    determine when values and tombstones expire, and a client with a wrong clock can skew the
+    cluster's time.
 
-    With `reports_ended`, requests tell the keys' owners to forget the ids of finished writes.
-    Otherwise the owners keep each id until it is too old, which suits rarely rewritten keys.
+    Replicas remember the ids to detect duplicates. With `reports_ended`, requests tell them which
+    ids to forget. Otherwise each id is kept until it expires, which suits rarely rewritten keys.
     """
 
     def __init__(
@@ -86,12 +86,12 @@ class ExactClient:
 
     @property
     def generator(self) -> IdGenerator:
-        """This client's only generator of operation ids, for callers that encode requests."""
+        """The generator of operation ids, for callers that build their requests themselves."""
         assert not self._keeps_own_time
         return self._usual
 
     def on_time(self, wall_ms: int) -> None:
-        """Take a new client id if operation ids use the local clock and it has jumped back."""
+        """With `keeps_own_time`, switch to a new client id if the local clock has jumped back."""
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -101,14 +101,14 @@ class ExactClient:
     def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
         """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent.
 
-        `is_corrected` timestamps the ids with the cluster's time, even with `keeps_own_time`.
+        If `is_corrected`, the ids always carry the cluster's time rather than the local clock's.
         """
         return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
 
     def request(self, columns: Sequence[Sequence[Any]], again: bool = False) -> ClientExact:
         """Build a write request from the lists (keys, values, kinds, conditions, TTLs, ids).
 
-        `again` must be True if any of the ids may have reached an owner before.
+        `again` marks a retry. It must be True if a replica may already have seen any of the ids.
         """
         keys, values, kinds, conditions, ttls_ms, ids = columns
         generator = self._generator_of(ids) if self._reports_ended else None

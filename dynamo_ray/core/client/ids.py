@@ -69,7 +69,7 @@ class IdGenerator:
 
     @property
     def settled_ms(self) -> int:
-        """The timestamp in ms of the oldest unfinished operation, or else the latest timestamp."""
+        """The timestamp in ms before which all of this client's operations have finished."""
         latest_ms = self._latest_ms
         starts_ms = [*self._open, *self._open_in_threads.values()]  # each is copied atomically
         return min(starts_ms) if starts_ms else latest_ms

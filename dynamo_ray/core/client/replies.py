@@ -131,7 +131,7 @@ def select_rows(message: Any, rows: Sequence[int]) -> Any:
 def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool) -> Any:
     """Return `reply` with the results at the indexes `rows` replaced by those in `retry_reply`.
 
-    `strict` is True if the request did not count fallback replicas towards its quorum.
+    Pass `strict=True` if the request used a strict quorum: such a read is never marked as degraded.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]

@@ -52,9 +52,9 @@ class RedisMethods:
     def set_redis_port(self, port: int | str | None, *, dry_run: bool = False) -> RedisStatus:
         """Serve Redis clients on `port`, or stop serving them if it is "off" or None.
 
-        No member restarts, and later starts keep the setting. Connections to the old port are
-        closed. Waits for the coordinators, and returns the new status; its `problems` are also
-        logged. With `dry_run`, only checks the change, and returns the current status.
+        The setting is persistent and needs no restart. Connections to the old port are closed.
+        Waits for the coordinators, returns the new status, and logs that status's `problems`.
+        With `dry_run=True`, only validates the change, and returns the current status.
 
         Raises BadRequestError if no machine can listen on the port or a member's release is too
         old, and SettingsError for an invalid port or a cluster with encrypt="secret".
@@ -79,8 +79,8 @@ def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> N
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
     """Return the saved cluster settings `stored`, without the Redis port if it was switched off.
 
-    Ray's key-value store is asked whether the port is off, because saving that change in
-    CLUSTER.json may have failed. If `arguments` sets a port, `stored` is returned unchanged.
+    The saved settings still contain the port if updating CLUSTER.json failed, so this checks Ray's
+    key-value store too. If `arguments` sets a port, `stored` is returned unchanged.
     """
     port = stored.redis_port
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
@@ -135,7 +135,7 @@ def _check_members(view: View, described: Described) -> None:
 
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:
-    """Raise BadRequestError if none of the coordinators that answer could listen on `port`."""
+    """Test `port` on each reachable coordinator host. Raise BadRequestError if none can bind it."""
     from dynamo_ray.actors.ray_cluster import attaching
     from dynamo_ray.actors.replies import replies
 

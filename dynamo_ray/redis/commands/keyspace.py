@@ -70,7 +70,7 @@ async def scan(session: Session, words: Words) -> Reply:
 
 
 def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
-    """Return SCAN's pattern and count, and whether its TYPE option matches strings."""
+    """Parse SCAN's options into (MATCH pattern, COUNT, whether TYPE is absent or "string")."""
     if len(words) % 2:
         raise CommandError(SYNTAX)
     options = dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=True))

@@ -32,7 +32,7 @@ READS, WRITES = False, True
 
 
 class Role(Enum):
-    """A category of Redis commands: how their handlers are called, also in pipelines and MULTI."""
+    """The calling convention of a Redis command's handler, and its behaviour inside MULTI."""
 
     STEP = "`function(cell, words)` runs on one key"
     PLAN = "`function(session, words)` returns the steps on its keys"

@@ -44,10 +44,10 @@ class Row:
 
 
 class PlainSender(Protocol):
-    """A Redis connection whose only running command is a PlainWrite."""
+    """A Redis connection that is waiting for the result of one fast-path SET or increment."""
 
     def as_job(self) -> Job:
-        """Return the command as a job, which then delivers the reply."""
+        """Convert the pending command to a slow-path Job, which takes over sending the reply."""
 
     def on_applied(self, total: bytes | None) -> None:
         """Reply to the command. `total` is the result of an increment, and None for a SET."""
@@ -55,7 +55,7 @@ class PlainSender(Protocol):
 
 @dataclass(slots=True, eq=False, repr=False)
 class PlainWrite:
-    """A valid SET or increment. It needs no Job or Row unless its key is busy or it fails."""
+    """A fast-path SET or increment. It moves to the slow path if its key is busy or it fails."""
 
     key: bytes
     write: WriteFields
@@ -85,7 +85,7 @@ class RowQueue(BatchQueue[Row | PlainWrite]):
 
 
 def merged(rows: list[Row]) -> Row | None:
-    """Combine consecutive blind SETs, or increments, of a key into one write. None if unable to."""
+    """Merge a key's blind SETs, or its increments. None for other mixes or a risk of overflow."""
     last, jobs = rows[-1], [job for row in rows for job in row.jobs]
     kinds = {row.write.kind for row in rows}
     if kinds == {Kind.SET}:

@@ -103,7 +103,7 @@ class Budgets:
 class Budget:
     """The CPU time and memory used by one command, transaction or batch of pipelined commands.
 
-    Time counts inside `with budget:`. Once a limit is passed, every later check fails too.
+    CPU time is measured inside `with budget:`. Once a limit is exceeded, all later checks fail.
     """
 
     _all: Budgets
@@ -150,7 +150,7 @@ class Budget:
             self._check_turn(now)
 
     def check_slow(self) -> None:
-        """Raise OverBudget if this event-loop iteration has run too long to start slow work."""
+        """Raise OverBudget if this event-loop iteration is out of time. Call before slow work."""
         self._check_turn(self._all.clock())
 
     def _check_turn(self, now: float) -> None:

@@ -163,7 +163,7 @@ class Cell:
 
     @property
     def revision(self) -> int | None:
-        """The key's version number, which WATCH compares, or None if it has unwritten changes."""
+        """The key's version number, for WATCH. None once a command has changed this local copy."""
         if self.is_changed:
             return None
         if self.value is None and self._knowledge != INSPECTED:
@@ -178,10 +178,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Run the current command as one atomic write, such as an increment, to save a read.
+        """Raise NeedsRead to propose `shortcut`, an atomic write that replaces read-modify-write.
 
-        Does so by raising NeedsRead(shortcut), unless the key was already read or changed. The
-        Redis reply is an increment's result, or else 1 or 0 for whether the write's condition held.
+        Returns normally if the key was already read or changed. If `shortcut` is used, the client
+        gets the new total for an increment, and otherwise 1 if the write applied or 0 if not.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:
@@ -229,7 +229,7 @@ class Cell:
         self._value, self._expiry_ms, self.is_changed, self._has_new_expiry = saved
 
     def write(self) -> Write:
-        """Return the Write that stores the key's new state: a compare-and-set if it was read."""
+        """Return a Write that stores the changes, using compare-and-set if the key was read."""
         if self._value is None:
             return Write(Kind.DELETE, None, self._condition)
         expiry_ms = self._expiry_ms if self._has_new_expiry else KEEP

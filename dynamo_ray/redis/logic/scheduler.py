@@ -10,8 +10,8 @@ contended key costs one read and one write per batch (no read if all jobs overwr
 to it), and this coordinator's clients never conflict with each other. A job is answered only when
 the write that includes it is acknowledged (rule conditional-commands).
 
-A lone SET or increment of an idle key (a *plain write*) is a turn by itself, and needs no job or
-cell. If it is late or does not succeed, it becomes a job, and the usual rules apply.
+A single SET or increment of an idle key (a *plain write*) takes a fast path, without a job or cell.
+If it times out or fails, it is converted to a job and handled like any other.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ class Scheduler:
     # ---- turns
 
     def _queue_of(self, key: bytes) -> KeyQueue:
-        """Return the key's queue of writers. A new one takes over the key's plain write, if any."""
+        """Get or create the key's write queue, in which a pending fast-path write comes first."""
         queue = self._writers.get(key)
         if queue is not None:
             return queue
@@ -194,7 +194,7 @@ class Scheduler:
         return queue
 
     def _as_row(self, row: Row | PlainWrite) -> Row:
-        """Give a plain write that is late or has failed a job, which can be retried or failed."""
+        """Move a fast-path write to the slow path, which handles time-outs, errors and retries."""
         if isinstance(row, Row):
             return row
         self._queue_of(row.key)
@@ -218,7 +218,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Convert a key's Redis commands to blind writes; None if a read is needed or cheaper."""
+        """Convert a key's commands to blind writes, or return None to use read-modify-write."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
@@ -379,7 +379,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail the timed-out Redis commands that await `row`. Return True if others remain."""
+        """Fail the timed-out commands of one read or write (`row`). True if others remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

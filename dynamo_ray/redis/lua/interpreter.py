@@ -131,8 +131,8 @@ class Interpreter:
     def _wrap(self, function: Callable[..., Any]) -> Any:
         """Wrap a Python function for Lua, to return (true, result) or (false, error message).
 
-        Lua's memory limit is lifted during the call and checked afterwards, because lupa (the Lua
-        binding) aborts or hangs if it hits the limit outside Lua code, even in passing the result.
+        The Lua binding, lupa, aborts or hangs if it hits Lua's memory limit outside Lua code. So
+        the limit is lifted until the result has reached Lua, and is checked then.
         """
         set_max_memory, memory_used = self._lua.set_max_memory, self._lua.get_memory_used
 

@@ -38,8 +38,8 @@ class Inputs(NamedTuple):
 class Exit(IntEnum):
     """The outcome of a Lua script, as its worker process reports it.
 
-    A request to a worker is (CPU time left, source, Inputs); without Inputs it only compiles. The
-    response is (Exit, reply or error text, the key's new state if changed, CPU time used).
+    The worker receives (CPU time left, source, Inputs), where Inputs is None for a syntax check. It
+    responds with (Exit, reply or error text, the key's new state if changed, CPU time used).
     """
 
     DONE = auto()  # with the script's reply
@@ -61,7 +61,7 @@ LOADED_CODE = installed_code()
 
 
 class Channel:
-    """Sends and receives msgpack messages. After a time-out, calls `on_silence` and retries."""
+    """A socket for msgpack messages. On each time-out it calls `on_silence`, then keeps waiting."""
 
     def __init__(
         self, connected: socket.socket, on_silence: Callable[[], None] = lambda: None

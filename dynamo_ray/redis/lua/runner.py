@@ -67,7 +67,7 @@ def run(
 def _outcome(source: bytes, inputs: Inputs | None, budget: Budget) -> tuple[Reply, Any]:
     """Run a Lua script in a worker process, and return (reply, the key's new state).
 
-    Only compiles the script if `inputs` is None. Raises Refusal or NeedsRead.
+    If `inputs` is None, the script is compiled but not run. Raises Refusal or NeedsRead.
     """
     left_s = MAX_SCRIPT_S - budget.script_s
     if left_s <= 0:

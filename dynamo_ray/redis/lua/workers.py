@@ -36,7 +36,7 @@ class WorkerEndedError(Exception):
 
 
 class ForkServer:
-    """A child process that forks one Lua worker at a time. Both end when this process does."""
+    """A child process that forks one Lua worker at a time. Both exit with the coordinator."""
 
     def __init__(self) -> None:
         if installed_code() != LOADED_CODE:

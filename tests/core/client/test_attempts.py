@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_successful_put_is_resent_for_deduplication_if_a_retry_is_still_in_flight(
+def test_successful_put_is_resent_with_the_retry_flag_so_a_pending_retry_cannot_duplicate_it(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""

@@ -5,7 +5,7 @@ import math
 from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 
 
-def test_batches_are_limited_by_their_keys_and_their_bytes():
+def test_batch_stays_within_both_the_operation_count_limit_and_the_byte_limit():
     queue = BatchQueue(BatchPolicy(), len)
     queue.rows += [b""] * 5 + [bytes(50)] * 3
     assert [len(queue.take(5, 100)) for _ in range(4)] == [5, 2, 1, 0]

@@ -68,7 +68,7 @@ def test_adaptive_timeout_decays_while_no_requests_are_made() -> None:
     assert window.patience_s(62.0) == pytest.approx(0.4)
 
 
-def test_refusals_of_requests_in_flight_halve_the_window_only_once() -> None:
+def test_congestion_window_halves_only_once_if_several_concurrent_requests_are_refused() -> None:
     window = CongestionWindow(0.5)
     for _ in range(SHARES):
         window.on_sent(window.share)

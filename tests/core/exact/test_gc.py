@@ -90,7 +90,7 @@ def test_key_that_cannot_be_removed_now_goes_back_to_the_collector(stage, reason
 
 
 @pytest.mark.parametrize("reason", ["new ring", "no replies"])
-def test_keys_of_an_unfinished_round_go_back_to_the_collector(stage, reason):
+def test_key_is_requeued_for_garbage_collection_if_its_removal_is_interrupted(stage, reason):
     sends = stage.remove(b"a")
     stage.owner.registers.take_changed()
     if reason == "new ring":
@@ -100,14 +100,14 @@ def test_keys_of_an_unfinished_round_go_back_to_the_collector(stage, reason):
     assert stage.owner.registers.changed == {b"a": 0}
 
 
-def test_only_the_key_with_an_estimated_age_gets_a_full_paxos_round(stage):
+def test_expiring_a_key_skips_paxos_prepare_unless_its_ttl_start_time_is_only_estimated(stage):
     timers = stage.owner.acceptor.timers
     timers.start_ttl((0, b"b"), (*timers.ttl_start((0, b"b"))[:2], True))
     sent = stage.requests(stage.remove(b"a", b"b"))
     assert [(type(one), one.keys) for one in sent] == [(Accept, [b"a"]), (Vote, [b"b"])]
 
 
-def test_batch_in_which_one_key_has_a_newer_value_elsewhere_expires_only_the_other(stage):
+def test_gc_spares_a_key_rewritten_on_other_replicas_but_expires_the_rest_of_the_batch(stage):
     stage.only(1, 2)
     stage.send(1, b"b", value=b"newer", kind=Kind.PUT)
     stage.go()
@@ -117,7 +117,7 @@ def test_batch_in_which_one_key_has_a_newer_value_elsewhere_expires_only_the_oth
 
 
 @pytest.mark.parametrize("skips_prepare", [True, False])
-def test_batch_keeps_the_tombstones_of_writes_that_clients_may_still_retry(stage, skips_prepare):
+def test_gc_keeps_a_tombstone_while_a_client_may_still_retry_the_write(stage, skips_prepare):
     stage.owner._remover.old_before_ms = stage.wall_ms
     stage.write_expired(b"recent")
     stage.owner.proposer.is_enabled = skips_prepare
@@ -134,7 +134,7 @@ def test_batch_that_exceeds_the_page_size_is_split_down_to_single_keys(stage):
 
 
 @pytest.mark.parametrize("skips_prepare", [True, False])
-def test_partitions_with_the_same_owners_share_a_round_but_not_acceptor_ids(skips_prepare):
+def test_gc_batches_partitions_on_the_same_nodes_but_gives_each_its_own_ballot(skips_prepare):
     stage = ManualStage(partitions=32)
     ring = stage.founded.ring
     led = [p for p in range(32) if ring.owners(p)[0] == stage.member.node]
@@ -156,7 +156,7 @@ def test_partitions_with_the_same_owners_share_a_round_but_not_acceptor_ids(skip
 
 
 @pytest.mark.parametrize("scale", [1, gc.BUSY_STEP_SCALE], ids=["idle", "busy"])
-def test_step_takes_a_limited_number_of_keys_and_sets_a_timer_for_the_rest(monkeypatch, scale):
+def test_gc_removes_a_limited_number_of_keys_at_a_time_and_schedules_the_rest(monkeypatch, scale):
     monkeypatch.setattr(gc, "REMOVALS_PER_STEP", 1)
     monkeypatch.setattr(gc, "REMOVALS_PER_OPERATION", 0)
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
@@ -168,7 +168,7 @@ def test_step_takes_a_limited_number_of_keys_and_sets_a_timer_for_the_rest(monke
     assert stage.owner.queued_keys == 10 - scale and Wake(scale * gc.PAUSE_MS) in effects
 
 
-def test_limit_of_a_step_applies_to_all_partitions_together():
+def test_gc_batch_size_limit_is_shared_by_all_partitions():
     collector = ManualStage(partitions=2).owner._gc
     collector._queues[0, Garbage.EXPIRED] = dict.fromkeys([b"a", b"b"])
     collector._queues[1, Garbage.EXPIRED] = dict.fromkeys([b"c", b"d"])
@@ -224,7 +224,7 @@ def test_collector_drops_the_queue_of_a_lost_partition_and_scans_a_gained_one(st
     assert stage.owner.tracked_keys == 2
 
 
-def test_switch_to_other_rules_keeps_the_timers(stage):
+def test_ttl_timers_survive_replacing_the_gc_implementation(stage):
     start, timers = stage.owner.acceptor.timers.ttl_start((0, b"a")), Timers()
     stage.owner.use_rules(BulkRules(), GarbageRules(), timers)
     assert start and timers.ttl_start((0, b"a")) == start and stage.owner.acceptor.timers is timers
