@@ -130,8 +130,8 @@ class AsyncSharedDict(_AsyncShared):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
     A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. An assignment replaces the values that it has read, and of
-    concurrent assignments the latest is shown. Errors are the same as for AsyncSharedSet.
+    different fields never conflict. If a field is assigned concurrently, the latest assignment
+    wins. Errors are the same as for AsyncSharedSet.
     """
 
     async def read(self) -> dict[str, Any]:
@@ -192,7 +192,7 @@ class AsyncSharedFlag(_AsyncShared):
 
 
 class AsyncSharedValues:
-    """The AsyncClient methods that open CRDTs, and protect those from plain puts and deletes."""
+    """A mixin that lets AsyncClient open CRDTs, and stops plain writes from overwriting them."""
 
     def __init__(self) -> None:
         self._opened = OpenedKeys()
@@ -203,7 +203,7 @@ class AsyncSharedValues:
         raise NotImplementedError
 
     def shared_set(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedSet:
-        """Return the set in `key`, whose concurrent changes merge. This sends no request.
+        """Return a handle for the shared set (a CRDT) stored under `key`. This sends no request.
 
         With `ttl_s`, the whole set expires that many seconds after its last change, and every
         change reads and rewrites it. All programs that change the set must then pass `ttl_s`.
@@ -211,11 +211,11 @@ class AsyncSharedValues:
         return AsyncSharedSet(self._open(key, Kind.SET, ttl_s))
 
     def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedDict:
-        """Return the dict in `key`, whose concurrent changes merge. See `shared_set`."""
+        """Return a handle for the shared dict (a CRDT) stored under `key`. See `shared_set`."""
         return AsyncSharedDict(self._open(key, Kind.DICT, ttl_s))
 
     def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedFlag:
-        """Return the flag in `key`, whose concurrent changes merge. See `shared_set`."""
+        """Return a handle for the shared flag (a CRDT) stored under `key`. See `shared_set`."""
         return AsyncSharedFlag(self._open(key, Kind.FLAG, ttl_s))
 
     def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:

@@ -1,6 +1,6 @@
 """The shared set, dict and flag of a Client, with the interfaces of Python's own types.
 
-Arguments are copied in the caller's thread, because a generator could block the background loop.
+Iterable arguments are read in the caller's thread, so that a slow one cannot block the event loop.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class _Shared(BlockingMethods):
         return f"{type(self).__name__}({self._key!r})"
 
     def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
-        """Read and show the contents in a notebook. Unlike `repr`, which logs use, it does I/O."""
+        """Fetch the contents from the cluster, and display them in IPython or a notebook."""
         contents = bool(self) if isinstance(self, SharedFlag) else self.read()
         printer.text(f"{self!r}: {shown(contents)}")
 
@@ -84,8 +84,8 @@ def _on_snapshot(name: str, read: Callable[[Any], Any] = lambda one: one) -> Cal
 class SharedSet(_Shared, MutableSet[Any]):
     """A set of str, bytes and int that many programs can change at once (`client.shared_set`).
 
-    Each change is atomic. A removal affects only the additions that it has read, so a concurrent
-    addition wins. Each `in`, `len` or loop reads the set, so call `read` to look at it repeatedly.
+    Each change is atomic. If an item is added and removed concurrently, it stays in the set. Each
+    `in`, `len` or loop fetches the whole set; call `read` to get a local copy for repeated use.
 
     The methods raise the errors of `get` and `put`, and WrongTypeError if the key holds another
     type. After OperationTimeoutError, the call can be repeated.
@@ -191,9 +191,9 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
     A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. An assignment replaces the values that it has read, and of
-    concurrent assignments the latest is shown. Each lookup reads the dict and returns a copy of the
-    value; `read` returns all fields at once. Errors are the same as for SharedSet.
+    different fields never conflict. If a field is assigned concurrently, the latest assignment
+    wins. Each lookup fetches the whole dict and returns a copy of the value; `read` returns all
+    fields at once. Errors are the same as for SharedSet.
     """
 
     def _open(self, client: AsyncSharedValues) -> AsyncSharedDict:

@@ -48,7 +48,7 @@ class QueuedChange:
     def expire(self) -> None:
         """Fail this CRDT update with a time-out error.
 
-        If the update was already sent, this acts only if the request could outlast the deadline.
+        Does nothing if the update was already sent in a request that will time out soon enough.
         """
         if self.result.done():
             return
@@ -108,7 +108,7 @@ class ChangeQueue:
                 self._start(key, self._schedules[key].withdraw(change))
 
     def _ends_at(self, change: QueuedChange, since: float) -> float:
-        """Return when a queued CRDT update will time out, unless the cluster makes progress."""
+        """Return the deadline of a queued CRDT update. Replies from the cluster can extend it."""
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)

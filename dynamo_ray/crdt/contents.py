@@ -47,7 +47,7 @@ def _check_count(added: Sized) -> None:
 
 
 def items_to_match(iterable: Iterable[Any]) -> set[Any]:
-    """Collect the operand of a set comparison or removal, without validating its items."""
+    """Return the items as a set, to compare or remove them. Their types are not checked."""
     return set(read_distinct(iterable, MEMBER_BYTES))
 
 

@@ -1,7 +1,7 @@
 """Serializes a CRDT (set, dict or flag) as a header (crdt/logic/header.py) and a msgpack body.
 
-Each entry of a CRDT has a unique id: (writer id, sequence number). The body has one list per
-writer, sorted by writer id. Its range bounds and sequence numbers are ascending and delta-encoded:
+Each entry of a CRDT has a unique id: (writer id, sequence number). The body has one row per writer,
+sorted by writer id. In a row, both lists of numbers are sorted and delta-encoded:
 
     [writer id, whether that id was in the key's vector clock,
      bounds of the ranges of sequence numbers seen, the entries' sequence numbers, the entries]

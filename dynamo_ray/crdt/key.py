@@ -8,7 +8,7 @@ These deltas pile up as siblings until a client merges them (*compaction*). Clie
 compaction of a large value first, so that only one performs it (crdt/logic/policy.py). With a TTL,
 every edit compacts or waits for a compaction, so that all entries expire together.
 
-No put's content depends on its own version id (dot), so a retry that is stored twice is harmless.
+A retried put may be stored twice. That is harmless, because both copies hold the same entry ids.
 """
 
 from __future__ import annotations
@@ -217,14 +217,14 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return this edit's additions as a CRDT delta, with all ids it reserved marked as seen."""
+        """Return a CRDT delta that adds this edit's entries and marks its reserved ids as used."""
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
     async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Decide if this client may merge the key's siblings. Return (latest read, decision)."""
+        """Return (the latest read of the key, whether this client may merge its siblings)."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
         return await self._announce_compaction(found)
@@ -297,7 +297,7 @@ class _Change:
     async def _renew_together(self, first: Found) -> Collection[Entry]:
         """Apply the edit to a large value with a TTL, and return the entries removed.
 
-        Of concurrent writers, one rewrites the whole value to renew the TTL, and the others wait.
+        If several clients write at once, one rewrites the value to renew its TTL. The others wait.
         """
         self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
@@ -323,9 +323,9 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait until another client has merged the put `change` into the CRDT and renewed its TTL.
+        """Wait for another client to rewrite the CRDT with a new TTL and with our put (`change`).
 
-        Returns None on success. Otherwise returns the latest read; the caller must renew the TTL.
+        Returns None if one did. Otherwise returns the latest read, for the caller to rewrite.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -386,7 +386,7 @@ class _Change:
         return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
-        """Back off or merge the key's siblings, after a put exceeded the sibling limits."""
+        """Prepare to retry a put that was refused for too many siblings: wait, or merge them."""
         if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
             self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
@@ -407,7 +407,7 @@ class _Change:
     async def _await_compaction(self) -> Found | None:
         """Wait for another client to merge the key's siblings.
 
-        Returns None if other clients are making progress, or else the latest read of the key.
+        Returns None if the put can be retried, or the latest read if this client should take over.
         """
         found = await self._get()
         state = state_of(found)

@@ -44,7 +44,7 @@ def unpacked(field: Field) -> Any:
 
 
 def merged_payload(payloads: Iterable[bytes]) -> bytes:
-    """Merge encoded states of a CRDT into one, which can also be stored under another key."""
+    """Merge a CRDT's encoded siblings into one value. The result is safe to copy to another key."""
     return encode(merge(map(decode, payloads)))
 
 
@@ -70,7 +70,7 @@ def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tu
 
 
 def check_plain(values: Sequence[bytes], is_delete: bool = False) -> None:
-    """Raise WrongTypeError if a put or delete would overwrite a CRDT (the key's `values`)."""
+    """Protect a CRDT from plain writes: raise WrongTypeError if a key's `values` are all CRDTs."""
     # A plain sibling among them means that an addition has hit a plain key. A put repairs that.
     if values and all(map(is_shared, values)):
         advice = (

@@ -31,7 +31,7 @@ def call(
 
 
 def _python() -> str:
-    """Return the path of Python. In uWSGI and mod_wsgi, `sys.executable` can be the server."""
+    """Return the Python interpreter's path, even if `sys.executable` is a web server like uWSGI."""
     name = "python{}.{}".format(*sys.version_info)
     installed = shutil.which(name, path=os.path.join(sys.exec_prefix, "bin"))
     is_python = os.path.basename(sys.executable or "").lower().startswith("python")

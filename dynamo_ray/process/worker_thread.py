@@ -21,8 +21,8 @@ Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 class WorkerThread:
     """A thread that runs blocking calls in order, until it is stopped or garbage collected.
 
-    Every fsync of a Paxos vote or a put uses this class, so overhead matters. `run_in_executor`
-    would add a second future with its locks, and one more iteration of the event loop.
+    It is used for every fsync of a vote or put, because it is faster than `run_in_executor`, which
+    needs a second future and one more iteration of the event loop.
     """
 
     def __init__(self, name: str) -> None:

@@ -1,7 +1,7 @@
 """Tracks the feature levels of other members, to decide when a server may use new features.
 
-Nodes of old releases do not publish their level in the view, so the server asks for their status
-and infers the level. The decisions are made in core/membership/levels.py.
+A feature level says which features a release supports. Old releases do not gossip their level, so
+it is inferred from a status request. The decisions are made in core/membership/levels.py.
 """
 
 from __future__ import annotations

@@ -392,7 +392,7 @@ class Member:
 
 
 def reply_to(connection: Any, call: int, kind: int, fields: Any) -> Refused | None:
-    """Send a reply and return None. If it is too long, send and return a `Refused` instead."""
+    """Send a reply. If it is too long, send a refusal instead and return that refusal."""
     try:
         connection.reply(call, kind, fields)
     except FrameError as error:

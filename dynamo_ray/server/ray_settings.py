@@ -1,7 +1,7 @@
 """Warns about Ray settings that put storage nodes and coordinators at risk.
 
-Ray's defaults suit tasks, which can simply be run again. The settings are environment variables of
-`ray start`, which every Ray process on that machine inherits.
+Ray's defaults assume that a killed worker can simply be rerun. The settings are environment
+variables of `ray start`, which every Ray process on that machine inherits.
 """
 
 from __future__ import annotations

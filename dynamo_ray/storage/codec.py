@@ -3,7 +3,7 @@
     partition  uint32            the key's partition
     key        binary
     state      binary, nullable  the key's encoded state, or null if the node dropped the key
-    hints      binary, nullable  the 8-byte ids of the owners that the copy is kept for, or null
+    hints      binary, nullable  for hinted handoff, the 8-byte ids of the target nodes, or null
 
 A message is byte for byte what Arrow writes for an uncompressed batch: a 336-byte header, then the
 column buffers, each padded to a multiple of 8 bytes. This module builds and validates the header
@@ -162,10 +162,9 @@ def warm_up() -> None:
 def checked_hints(
     hints: Sequence[bytes | None], name: str = "a batch of log records"
 ) -> list[bytes]:
-    """Return a batch's hints column with each None replaced by b"".
+    """Validate a batch's column of hinted-handoff targets, and return it with b"" for each None.
 
-    Raises MalformedBatchError, which names the batch as `name`, unless each entry is a
-    concatenation of 8-byte node ids.
+    Raises MalformedBatchError unless each entry consists of whole 8-byte node ids.
     """
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):

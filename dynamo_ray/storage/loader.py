@@ -76,10 +76,9 @@ class StateLoader:
     def replay(
         self, replay: Callable[..., ReplayResult], *args: bytes | int | None
     ) -> ReplayResult:
-        """Apply log frames to the node's in-memory data, using the C function passed as `replay`.
+        """Call the C function `replay` with `args`, to apply log frames to the in-memory data.
 
-        `args` are passed on to that function, and select the frames. Returns how many frames and
-        records were replayed, and where the replay stopped.
+        Returns how many frames and records were applied, and where the replay stopped.
         """
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
         replayed = replay(*args, self.maps, self.hints, self._covered, changes)
@@ -119,9 +118,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Pass each state left over from `scan_covered` to `on_replaced`, unless it is current.
+        """Report the remaining overwritten key states to the `on_replaced` callback.
 
-        This lets the node recognise retried puts. Call this once, after replaying the log.
+        Call this once, after replaying the log. The node needs them to recognise retried puts.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -65,8 +65,8 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record in the file ENDED that an exited node's log was fsynced, so a restart can trust it.
 
-    `synced` is the result of `sync_log`. Does nothing if the incarnation id on disk is still
-    `earlier` (hex), the id that the node found at startup. The caller must lock the directory.
+    `synced` is the result of `sync_log`. Does nothing if the log still belongs to the node's
+    previous run, whose incarnation id is `earlier` (hex). The caller must lock the directory.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.
@@ -126,7 +126,7 @@ def is_legacy(disk: Disk) -> bool:
 
 
 def is_legacy_joiner(disk: Disk) -> bool:
-    """Return whether this new node joined a cluster that may still run releases before 0.3."""
+    """Return whether this node was added to a cluster that may have nodes older than 0.3."""
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
     return False

@@ -29,7 +29,7 @@ LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's vot
 
 
 def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
-    """Stop this node from voting in the partitions (`doubted`) that may have lost Paxos state.
+    """Stop this node from voting in the `doubted` partitions, whose Paxos state it may have lost.
 
     `maps` has one {key: register} dict per partition, and is changed in place. Nothing is written
     to disk, so this also works when the disk is full.
@@ -43,7 +43,7 @@ def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> Non
 
 @contextmanager
 def recovery_advice(disk: Disk) -> Iterator[None]:
-    """Re-raise a DamagedIdentityError of the Paxos store with repair steps for the operator."""
+    """Add repair instructions to a DamagedIdentityError that is raised in the `with` block."""
     try:
         yield
     except DamagedIdentityError as error:

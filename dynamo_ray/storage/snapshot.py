@@ -354,7 +354,7 @@ def _lists(batch: pa.RecordBatch, path: str) -> Iterator[list[Any]]:
 
 
 class _ArrowFile:
-    """Encodes an Arrow file in chunks, so that a large partition is never in memory twice."""
+    """Encodes records as an Arrow file in chunks, without holding the whole file in memory."""
 
     def __init__(self, source: Iterator[Columns]) -> None:
         self.records = 0

@@ -195,7 +195,7 @@ class Store:
         return renewed.incarnation
 
     def _open_log(self) -> None:
-        """Start a new log segment, so that a later crash is not mistaken for a clean shutdown."""
+        """Start a new segment, so that the log no longer ends with a clean-shutdown marker."""
         # Durability `memory` acknowledges writes before it appends them. If they were lost in a
         # crash, a log that still ended with the old marker would look complete.
         try:
@@ -300,8 +300,8 @@ class Store:
     def release_log(self) -> int:
         """Free disk space by deleting every log segment whose records are in the last snapshot.
 
-        Returns the number deleted. Must not run during an append. To recognise retried puts after a
-        restart, the caller must save the recent put ids with `save_puts`.
+        Returns the number deleted. Must not run during an append. The segments hold the put ids
+        that let a restarted node detect retries, so the caller must save those with `save_puts`.
         """
         self._update_covered()
         with self._sync_guard():
@@ -336,14 +336,14 @@ class Store:
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """Partitions transferred to this node: {partition: (replica index, ownership version)}."""
+        """The partitions that were transferred to this node, as recorded by `grant`."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
         """Durably record that partitions were fully transferred to this node and must be kept.
 
-        `promises` is {partition: (replica index, ownership version)}. The partitions are no longer
-        suspected of missing writes (rule synced-transfer).
+        `promises` is {partition: (replica index, ownership version)}. This also marks the
+        partitions as complete (rule synced-transfer).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -93,7 +93,7 @@ class PendingCalls:
         return self._deadlines[0][0] if self._deadlines else None
 
     def take_all(self) -> list[tuple[Callbacks, Failure]]:
-        """Remove and return all pending calls as (callbacks, Failure.LOST or Failure.UNSENT)."""
+        """Remove all pending calls, and return each one's callbacks and the Failure to report."""
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)
             for call, waiting in self.waiting.items()

@@ -47,15 +47,15 @@ class InlineLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
-        """Call `on_wait` before each wait for I/O, and any callback it returns after the wait."""
+        """Run `on_wait` before each I/O wait. It may return a function to run after the wait."""
         self._waits.on_wait = on_wait
 
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Lend `connections` to application threads for as long as the event loop is idle.
+        """Let application threads use `connections` directly while the event loop is idle.
 
-        Returns whether they were lent. Call this only from the hook set with `call_on_wait`.
+        Returns whether that succeeded. Only a `call_on_wait` callback may call this.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 

@@ -71,8 +71,9 @@ class FrameReader:
     ) -> list[Message]:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
-        Messages for which `take(payload)` returns True are left out. With `in_order`, once `take`
-        declines a non-ping message, it sees no more of this chunk. Invalid data raises FrameError.
+        Raises FrameError on invalid data. The callback `take` may consume a message before it is
+        decoded, by returning True. If it returns False for any message but a ping, and `in_order`
+        is set, the rest of the chunk is decoded without calling `take`.
         """
         if self._fault:
             raise self._fault

@@ -98,7 +98,7 @@ class Peer(Channel):
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
     def delegate_pings(self, incoming: Connection) -> None:
-        """Count pings received on `incoming` as heartbeats, so that this side can ping less."""
+        """Treat the peer's pings on `incoming` as proof that it is alive, and ping it less."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -138,7 +138,7 @@ class Peer(Channel):
             self.start()
 
     def listen(self) -> Callable[[], bool]:
-        """Send a ping, and return a function that reports whether any data has arrived since."""
+        """Ping the peer. Return a function that tells whether it has sent data since the ping."""
         # A lost connection counts as an answer, because its pending calls fail by themselves.
         connection = self.connection
         if connection is None:

@@ -30,7 +30,7 @@ class Combination:
         self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
 
     def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
-        """Attribute removed CRDT entries to the original edits: return one list per edit."""
+        """Return, for each of the edits that were combined, the CRDT entries that it removed."""
         shares: list[list[Entry]] = [[] for _ in self._edits]
         for at, entry in (*((self._remover_of(one), one) for one in removed), *self._superseded):
             assert at is not None

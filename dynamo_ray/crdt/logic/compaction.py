@@ -19,7 +19,7 @@ SPARE_REPEATS = 256  # repeated entries that are always kept
 
 
 def compact(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
-    """Merge a CRDT's siblings into one value, for the caller to put with `state` as context."""
+    """Merge the siblings in `state` into one CRDT value, which must replace exactly those."""
     # The dot of a reservation must stay unseen: its entries may be on their way, or on a node that
     # is down, and a state that had seen their names would remove them. No other dot names an entry,
     # so seeing those is harmless, and it keeps the spans contiguous.
@@ -40,7 +40,7 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
-    """Return the writer ids that a CRDT can drop, because their entries can never reappear."""
+    """Return the writer ids that a CRDT can forget: all their entries are permanently removed."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
     # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
     # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).

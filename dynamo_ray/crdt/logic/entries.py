@@ -36,7 +36,7 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 class Edit(NamedTuple):
     """A change to a CRDT set, dict or flag: entries to add, and a predicate for those to remove.
 
-    `scope` lists the items or dict fields that the predicate can match; ANYTHING means all.
+    `scope` lists the set items or dict fields that the edit might remove. The default is all.
     """
 
     adds: tuple[Entry, ...] = ()
@@ -45,7 +45,7 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the removal scopes that cover `entry`: itself, its dict field, and the whole CRDT."""
+    """Return the targets whose removal deletes `entry`: the entry, its dict field, or the CRDT."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -54,8 +54,8 @@ def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
     """Return {id: entry} for the CRDT entries that `edit` removes, searching each sibling.
 
-    The merged value is not enough: it hides duplicates dropped by compaction, and entries whose
-    removal has reached fewer than W nodes. Both could reappear unless they are removed again.
+    This includes entries that another sibling has already removed, or dropped as duplicates. They
+    could reappear otherwise, for example if that sibling has reached fewer than W nodes.
     """
     found: dict[Name, Entry] = {}
     if edit.removes is not None:

@@ -2,8 +2,8 @@
 
     MAGIC (9 bytes) · u8 format = 1 · u8 kind · body (crdt/encoding.py)
 
-A header with no body reserves ids for new entries (names.py). A header whose body is an empty array
-announces that a client is about to merge the key's siblings (policy.py).
+Clients coordinate through two special values. A header with no body reserves ids for new entries
+(names.py). A header plus an empty array announces a merge of the key's siblings (policy.py).
 """
 
 from __future__ import annotations

@@ -41,10 +41,10 @@ def union(*several: Iterable[Span]) -> Spans:
 
 
 def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
-    """Return the dot (writer id, counter) assigned to a put that returned the clock `written`.
+    """Return a put's version id (dot), by comparing the vector clocks before and after the put.
 
-    The put's dot is one that `written` has and the put's `context` lacks. Returns None if there is
-    no such dot, which can happen when a storage node has deduplicated a retried put.
+    `context` is the clock that the put sent, and `written` is the clock that it returned. Returns
+    None if `written` has no new dot, which can happen when a node has deduplicated a retried put.
     """
     dots = [*written.beyond, *map(Dot._make, written.vector.items())]
     own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))

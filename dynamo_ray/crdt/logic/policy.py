@@ -35,12 +35,12 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether a CRDT write should also merge the siblings, which is done periodically."""
+    """Return whether this addition to a CRDT should also do the periodic merge of its siblings."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
 def should_compact(state: State) -> bool:
-    """True if a CRDT's siblings should be merged now: they are many, or small, or have a TTL."""
+    """True if a CRDT's siblings should be merged: there are many, it is cheap, or one has a TTL."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
@@ -48,7 +48,7 @@ def should_compact(state: State) -> bool:
 
 
 def needs_notice(state: State) -> bool:
-    """Return whether a client must tell other clients before it compacts the key's siblings."""
+    """Return whether to announce a merge of these siblings, so that only one client does it."""
     return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
 
 
@@ -57,10 +57,10 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether a CRDT update may be stored as a delta first, and its TTL be renewed later.
+    """Return whether concurrent writers of a CRDT may let one of them renew its TTL for all.
 
-    Renewing rewrites the whole value, so for a large value one client does it for all writers.
-    False near the size limit, because an oversized update must fail before anything is written.
+    This applies only to large values, because a renewal rewrites the whole value. It does not apply
+    near the size limit, where an oversized update must fail before it writes anything.
     """
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]

@@ -1,7 +1,7 @@
 """Builds the CRDT state that resets a shared set, dict or flag to its contents in a backup.
 
-The backup's entries get new ids, because earlier removals may cover the old ids. The state's causal
-context covers all current entries, so a late copy or compaction cannot bring those back.
+The backup's entries get new ids, because their old ids may be recorded as removed. All current
+entries are recorded as removed, so that merging with an old copy cannot bring them back.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
 
 
 def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
-    """Return a CRDT state that replaces `current` with `entries`, and the dot to store it under.
+    """Return (a CRDT state that replaces the contents of `current` by `entries`, its version id).
 
-    `writer` must be a writer id that is new to this key, as the entries' ids are derived from it.
+    The entries get their ids from `writer`, so this key must never have used that writer id.
     """
     parts = {one: Part(part.seen) for one, part in current.parts.items()}
     dot = Dot(writer, 2 + len(entries) // BLOCK)

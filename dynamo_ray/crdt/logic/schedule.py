@@ -1,8 +1,9 @@
 """Batches and orders one client's concurrent changes of a CRDT.
 
-Changes are queued by *batch key*: their request options, and whether they must read the CRDT first.
-Each queue sends one batch at a time, in order. Queues run concurrently, so that a slow read delays
-no additions. But an addition and a removal of the same item stay in order (rule ordered-changes).
+Changes share a queue if they have the same *batch key*: the same request options, and the same need
+to read the CRDT first. Each queue sends one batch at a time, in order. The queues run concurrently,
+so that a slow read does not delay additions. However, an addition and a removal of the same item
+are always written in the order in which they were made (rule ordered-changes).
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class _Subjects:
                 del self._numbers[use]
 
     def must_wait(self, change: Change, number: int) -> bool:
-        """Return whether `change` must wait for an earlier, conflicting change to be written."""
+        """Return whether an earlier change in another queue conflicts with `change`."""
         # Earlier changes only ever leave, so a use that has no conflict needs no second look.
         unchecked = self._unchecked[number]
         while unchecked:
@@ -136,6 +137,6 @@ class _Subjects:
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
-    """Return an (is_addition, item or field) pair for everything `edit` adds or may remove."""
+    """Return (True, target) for what `edit` adds, and (False, target) for what it may remove."""
     added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
     return added | {(False, subject) for subject in edit.scope} if edit.removes else added

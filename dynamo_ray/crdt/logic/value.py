@@ -36,7 +36,7 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """The part of a CRDT state from one writer: the sequence numbers seen, and the live entries."""
+    """One writer's share of a CRDT state: its known entry ids, and the entries not yet removed."""
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -46,8 +46,8 @@ class Part:
 class Value:
     """The state of a CRDT set, dict or flag, as stored in one sibling or merged from several.
 
-    `clock_writers` is only bookkeeping: the writer ids in the key's vector clock when siblings were
-    last merged. compaction.py uses it to detect that the clock has been pruned since then.
+    `clock_writers` lists the writer ids that were in the key's vector clock at the last compaction.
+    The next compaction compares them with the current clock, to detect that the clock was pruned.
     """
 
     kind: Kind = Kind.SET
@@ -76,7 +76,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`, with ids derived from the version id `reserved`."""
+    """Return a CRDT delta that adds `entries`. `reserved` identifies the block of ids they get."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})
@@ -88,7 +88,7 @@ def removal(kind: Kind, names: Iterable[Name]) -> Value:
 
 
 def having_seen(kind: Kind, spans: Iterable[tuple[bytes, Span]]) -> Value:
-    """Return an empty CRDT state that has seen the ids in `spans`, as (writer, range) pairs."""
+    """Return a CRDT state with no entries, whose causal context holds the id ranges `spans`."""
     by_writer = defaultdict(list)
     for writer, span in spans:
         by_writer[writer].append(span)

@@ -42,7 +42,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield each successful CRDT call, paired with the events seen by its key's final read."""
+    """Yield (call, changes visible in its key at the end of the run) for successful CRDT calls."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:
@@ -60,9 +60,9 @@ CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
 def check_shared(
     history: History, calls: Sequence[SharedCall], failures: Iterable[str]
 ) -> tuple[Verdict, ...]:
-    """Run all correctness checks on a simulation's CRDT `calls`, and return a verdict for each.
+    """Check the CRDT `calls` of a simulated run, and return one verdict per check.
 
-    A further verdict reports `failures`: the calls that failed after all faults had ended.
+    `failures` describes calls that failed after all faults had ended. It becomes the last verdict.
     """
     model = Model(history, calls)
     verdicts = [Verdict(one.__name__, tuple(one(model))[:20]) for one in CHECKERS]

@@ -172,7 +172,7 @@ class SharedWorkload:
             await asyncio.gather(*(self._work(worker, calls, queue) for queue in queues))
 
     async def _rest(self, rounds_done: int) -> None:
-        """Wait for all clients to end this round, then idle so that nodes can prune clocks."""
+        """Wait for the other clients, then stay idle long enough for vector clocks to be pruned."""
         self._resting += 1
         while self._resting < rounds_done * len(self.clients):
             await asyncio.sleep(self._plan.tick_s)

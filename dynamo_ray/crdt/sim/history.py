@@ -21,9 +21,9 @@ class Assigned(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """A piece of data that a simulated client adds to a CRDT. `field` is its dict key, or "".
+    """One thing that a simulated client adds to a CRDT, such as a set item or a dict value.
 
-    `content` is a set item, a dict value, True for a flag, or None to create a set inside a dict.
+    `field` is the dict key, or "". `content` is True for a flag, and None for a new nested set.
     """
 
     field: str
@@ -84,7 +84,7 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The CRDT operations that causally precede a put or read, and what they added and removed."""
+    """The causal history of a read or write of a CRDT: the earlier operations and their effects."""
 
     changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()

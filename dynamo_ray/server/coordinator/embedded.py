@@ -67,9 +67,9 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Share the coordinator's C fast path with application threads while `loop` is idle.
+        """Let application threads call the coordinator's C fast path while `loop` is idle.
 
-        Returns the C connection for those threads, or None if the fast path cannot be shared now.
+        Returns the connection object that they must use, or None if that is not possible now.
         """
         if self._fast_path is None or not self.connected:
             return None

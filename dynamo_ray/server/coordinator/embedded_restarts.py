@@ -1,9 +1,9 @@
 """Runs a coordinator in the client's process, and recreates it when it is out of date.
 
-A restart of the cluster can change all nodes' addresses at once, so no node is left to report the
-new ones. Therefore, when no node is reachable, the cluster is looked up again by name and a new
-coordinator is started. It takes over only if it reaches a node and the old one still does not. The
-old coordinator then gets time to finish its requests.
+A cluster restart can change all nodes' addresses at once, so gossip cannot deliver the new ones.
+When no node is reachable, the client therefore looks up the cluster by name and starts a second
+coordinator. If only that coordinator reaches a node, it replaces the old one, which gets time to
+finish its requests.
 
 The coordinator is also recreated once all connected nodes report new cluster settings.
 """

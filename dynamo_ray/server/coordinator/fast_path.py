@@ -197,9 +197,9 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Prepare the C fast path to serve clients, and return the maximum request timeout in s.
+        """Prepare the C fast path to serve clients.
 
-        Returns None if the fast path must not serve requests now.
+        Returns the longest allowed request timeout in seconds, or None if C must not serve now.
         """
         if self._is_draining:
             return None
@@ -231,9 +231,9 @@ class CoordinatorFastPath:
         self._restart_backlog_if_idle()
 
     def _admit_waiting(self, before: float) -> bool:
-        """Move one request from the C fast path's queue to Python. Return False if none qualifies.
+        """Move one queued request from the C fast path to Python. Return whether one was moved.
 
-        A request qualifies if C cannot serve it, or if it arrived before the time `before`.
+        A request is moved only if C cannot serve it, or if it arrived before the time `before`.
         """
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
@@ -251,7 +251,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Pass requests to Python if they are stuck in the queue of an idle C fast path."""
+        """Move queued requests from C to Python, one at a time, while C has none in flight."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -379,7 +379,7 @@ class CoordinatorFastPath:
             self._checking = None
 
     def update_patience(self, node: bytes) -> None:
-        """Tell the C fast path how long a put waits for `node` before trying another node."""
+        """Update the C fast path's timeout after which a put to `node` is sent to another node."""
         if node in self._indexes:
             self._connect(self._indexes[node])
 
@@ -434,7 +434,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads, derived from its cost `weight`; 0 for a write."""
+    """Return how many keys a request reads (0 for a write). `weight` is KEY_COST per key."""
     return 0 if kind in WRITES else weight // KEY_COST
 
 
@@ -484,9 +484,9 @@ class ClientFrames:
         began_ms: int,
         is_answered: bool,
     ) -> FastPathRequest:
-        """Return a FastPathRequest, so Python can take over a client request that began in C.
+        """Build the Python record of a client's request that the C fast path started.
 
-        Unless `is_answered`, the request is also added to the coordinator's requests in flight.
+        If the request has not been answered yet, it is also counted as in flight.
         """
         server, connection = self._server, self._connection
         to, machine = server.to(connection, call), server.admitting(kind).machine

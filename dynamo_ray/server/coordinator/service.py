@@ -36,10 +36,10 @@ class Service:
         return {}
 
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
-        """Poll Ray for this add-on's settings. Runs in a thread of the coordinator's Ray actor."""
+        """Poll Ray for changes to this service's settings. Runs outside the event loop's thread."""
 
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
-        """Enable or disable features, depending on what the storage nodes' releases support."""
+        """Turn this service's features on or off, according to whether all nodes support them."""
 
     def on_tick(self, now: float) -> None:
         """Run the service's periodic work. `now` is the monotonic time in seconds."""

@@ -1,4 +1,4 @@
-"""Serves clients' long polls for changes of linearizable keys (core/coordination/watches.py).
+"""Serves long polls that wait for a linearizable key to change (core/coordination/watches.py).
 
 Polls bypass the coordinator's queues and limits, and do not count as requests in flight.
 """

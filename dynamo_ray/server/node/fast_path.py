@@ -95,7 +95,7 @@ class NodeFastPath:
         inline.bind(self._compiled.path, self, 0)
 
     def lend(self) -> Serving:
-        """Prepare the C fast path. Return what it may serve: all requests, only writes or none."""
+        """Prepare the C fast path, and return which kinds of requests it may serve now."""
         # The inline server reads the clocks itself.
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED

@@ -42,7 +42,7 @@ class Housekeeping:
 
     @property
     def trusted_bytes(self) -> int:
-        """The number of bytes that the node may log before it checks its memory and disk again."""
+        """How many more bytes may be logged before free memory and disk space must be rechecked."""
         return max(0, self._trusted_bytes)
 
     def on_logged(self, size: int) -> None:

@@ -1,7 +1,7 @@
 """Finds out which storage node opened each incoming connection, to avoid redundant pings.
 
-Two storage nodes have two connections, one opened by each, but only one node needs to send pings.
-The handshake does not say who connected, so this node requests the other side's address.
+Each pair of nodes has two connections, one opened by each, but only one node needs to send pings.
+The handshake does not identify the connecting node, so this node asks it for its address.
 """
 
 from __future__ import annotations

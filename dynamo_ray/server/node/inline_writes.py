@@ -27,7 +27,7 @@ Handler = Callable[..., Sequence[Effect]]
 
 
 class BorrowedPeers(dict[bytes, Connection | None]):
-    """Maps node ids to the connections that the C fast path uses. Entries are added on lookup."""
+    """A lazily filled {node id: connection} dict, through which C code reaches other nodes."""
 
     def __init__(self, member: Member, bind: Bind) -> None:
         self._member, self._bind = member, bind
@@ -42,7 +42,7 @@ class BorrowedPeers(dict[bytes, Connection | None]):
         return connection
 
     def take_back(self) -> None:
-        """Start the timeouts of the requests that the C fast path sent and that await a reply."""
+        """Set a timeout on each unanswered request that the C fast path sent to another node."""
         for connection, last in self._last_calls.items():
             connection.limit_calls(last, self._member.settings.times.peer_s)
         self._last_calls.clear()
@@ -111,9 +111,9 @@ class InlineWrites:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
-        """Take the log and the connections back from the C fast path, and finish its work.
+        """Update the log and the connections after the C fast path has served Paxos writes.
 
-        `deferred` lists the effects that Python must perform. `*end` says where the log now ends.
+        Then perform the effects that C left to Python (`deferred`). `end` is the log's new end.
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()

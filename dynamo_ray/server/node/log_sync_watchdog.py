@@ -70,8 +70,9 @@ class LogSyncWatchdog:
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Records nothing if the node died before saving a new incarnation id (`earlier` is the old one).
-    Returns False if another process, such as the restarted node, holds the lock file `lock`.
+    `earlier` is the incarnation id of the node's previous run. If the log still belongs to that
+    run, it may have lost writes, so nothing is recorded. Returns False if another process, such as
+    the restarted node, holds the lock file `lock`.
     """
     disk = RealDisk(data_dir, create=False)
     try:

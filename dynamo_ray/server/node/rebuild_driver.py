@@ -44,9 +44,9 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Continue a rebuild once this node has stored or refused keys fetched from a replica.
+        """Continue rebuilding partition number `call`, after this node has handled a page of keys.
 
-        The node calls this in place of `Connection.reply`, with the partition number as `call`.
+        The driver poses as a Connection when it passes keys to the node, so the reply arrives here.
         """
         # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))

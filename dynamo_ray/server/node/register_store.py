@@ -98,8 +98,8 @@ class RegisterStore:
     def begin(self) -> None:
         """Create the marker file VOTED, which records that this node takes part in Paxos.
 
-        Call this before the first vote, once all queued records are fsynced. Raises
-        WriteFailedError if the disk is full.
+        Must be called before the node's first vote, and only when all queued records have been
+        fsynced. Raises WriteFailedError if the disk is full.
         """
         # A restarted node that finds the marker but no registers knows that it has lost votes.
         if (log := self.log or self._reopen()) is None:
@@ -131,7 +131,7 @@ class RegisterStore:
         self._writer.write_soon()
 
     def lend_log(self, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Lend the log to the C fast path to append about `max_bytes`. Return None if busy."""
+        """Let C code append about `max_bytes` to the log. Return the log's state; None if busy."""
         log = self._plain_log()
         return None if log is None else self._appends.lend(log, max_bytes, bind)
 
@@ -201,10 +201,7 @@ class RegisterStore:
         self._maybe_snapshot()
 
     def _plain_log(self) -> DurableLog | None:
-        """Return the log if C code may append to it, or else None.
-
-        Only Python may append while the store's metadata files might need an update too.
-        """
+        """Return the log for C code to append to. None if Python may have to update metadata."""
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 
     def _start_append(self, batch: list[PersistVotes]) -> bool:
@@ -279,7 +276,7 @@ class RegisterStore:
 def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:
     """Open and recover a node's store of Paxos registers. Raises StorageError on failure.
 
-    Call `open_storage` first, because that locks the data directory and detects a lost disk.
+    `open_storage` must run first: it locks the data directory and detects a lost disk.
     """
     home = disks.disk_at(Path(data_dir))
 

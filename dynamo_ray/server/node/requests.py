@@ -51,7 +51,7 @@ def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | N
 def parse_listing(
     kind: int, fields: list[Any], partitions: int
 ) -> tuple[Copy | CopyWithin | Scan | Refused, bytes | None]:
-    """Parse a request to list a partition. Return (request or refusal, sender's ring version)."""
+    """Parse a request for a partition's keys. Return (request or error reply, ring version)."""
     prefix = b""
     if kind == COPY and len(fields) == 4:
         *fields, prefix = fields

@@ -37,7 +37,7 @@ class BorrowedVoteLog(NamedTuple):
 
 
 class SyncedAppends:
-    """Logs and fsyncs Paxos votes in a C thread, while the Python log `writer` is paused."""
+    """Appends Paxos votes to the log and fsyncs them in a C thread. `writer` waits meanwhile."""
 
     _log: DurableLog
 
@@ -79,9 +79,9 @@ class SyncedAppends:
     def take_back(
         self, lent: BorrowedVoteLog, size: int, position: int, writing_bytes: int
     ) -> None:
-        """Resume control of the log from the C fast path, and record the appends that it made.
+        """Update Python's state of the log after the C fast path has appended to it.
 
-        `size` (bytes) and `position` (last sequence number) exclude any append still in progress.
+        `size` and `position` are the file size and sequence number after the last completed append.
         """
         self._writer.is_busy, self._writing_bytes = bool(self._writing), writing_bytes
         self._tail = lent.tail._replace(size=size, position=position) if self._writing else None
