@@ -280,9 +280,9 @@ PyMODINIT_FUNC PyInit_rules(void) {
 """
 
 
-def mutated(file: str, mutants: Sequence[Mutant]) -> str:
+def mutated(file: str, mutants: Sequence[Mutant], folder: Path = NATIVE / "exact") -> str:
     """Return a file's text, in which the C variable `mutant` selects an entry of `mutants`."""
-    text = (NATIVE / "exact" / file).read_text()
+    text = (folder / file).read_text()
     insertions = []
     for number, (its_file, old, new) in enumerate(mutants):
         if its_file == file:

@@ -268,7 +268,11 @@ def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(
     run(scenario())
 
 
-@pytest.mark.parametrize("code", [Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST])
+@pytest.mark.parametrize(
+    "code",
+    [Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST],
+    ids=lambda code: code.name,
+)
 def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothing(tmp_path, code):
     async def scenario():
         async with owners(tmp_path) as (one,):

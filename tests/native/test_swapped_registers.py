@@ -10,6 +10,7 @@ from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.native import module, new_map
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the C library is not built")
+KEYS = b"", b"1", b"2", b"3"  # the empty key holds a partition's metadata
 
 
 def history(seed, registers):
@@ -17,7 +18,7 @@ def history(seed, registers):
     for _ in range(200):
         if (chance := rng.random()) < 0.6:
             rows = [
-                (rng.randrange(2), b"%d" % rng.randrange(4), rng.choice([None, rng.randbytes(9)]))
+                (rng.randrange(2), rng.choice(KEYS), rng.choice([None, rng.randbytes(9)]))
                 for _ in range(rng.randrange(5))
             ]
             yield (record := registers.put(rows))
