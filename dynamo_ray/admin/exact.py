@@ -132,10 +132,13 @@ async def keys_of(
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.
+    majority = reader.config.settings.n // 2 + 1
     async for page in _summaries_of(reader, partition, lost):
         sizes = {}
         for key, known in page.items():
-            if any(summary.version for summary in known):  # skip keys that all owners have deleted
+            # A tombstone at a minority may never be committed, so a get must decide about its key.
+            is_unsure = (latest := max(known)).ballot and known.count(latest) < majority
+            if is_unsure or any(summary.version for summary in known):
                 sizes[key] = max(summary.size for summary in known)
         for keys in parts_of(list(sizes), list(sizes.values())):
             yield keys

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.sim import plan
 from dynamo_ray.sim.plan import Plan
@@ -15,10 +15,9 @@ from tests.sim.test_compaction import play
 
 
 @pytest.fixture
-def run(monkeypatch):
+def run():
     """A busy cluster, whose owners still hold the expired value of the key `lease`."""
-    monkeypatch.setattr(gc, "BUSY_OPERATIONS", 0)
-    with Run(1, Plan(nodes=3, partitions=1, clients=0, tombstone_ms=60_000), ()) as run:
+    with Run(1, Plan(nodes=3, partitions=1, clients=0, busy_operations=0), ()) as run:
         run.begin()
         play(run, lambda exact: exact.put(b"lease", b"v", ttl_s=3))
         run.world.run(5)
@@ -53,6 +52,7 @@ def test_key_listing_fails_if_paxos_cannot_commit_that_a_key_has_expired(run, mo
             await listing(exact)
 
     monkeypatch.setattr(Acceptor, "on_vote", lambda *_: [])
+    monkeypatch.setattr(BulkProposer, "on_accept", lambda *_: [])
     play(run, fails)
 
 
@@ -75,9 +75,8 @@ def test_listing_skips_expired_keys_with_low_batch_or_request_limits(monkeypatch
     async def list_at_once(exact):
         return await asyncio.gather(*(listing(exact) for _ in range(listings)))
 
-    monkeypatch.setattr(gc, "BUSY_OPERATIONS", 0)
     monkeypatch.setattr(plan, "Limits", partial(plan.Limits, **limit))
-    with Run(1, Plan(nodes=4, partitions=8, clients=0, tombstone_ms=60_000), ()) as run:
+    with Run(1, Plan(nodes=4, partitions=8, clients=0, busy_operations=0), ()) as run:
         run.begin()
         play(run, fill)
         run.world.run(2)

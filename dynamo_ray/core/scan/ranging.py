@@ -7,6 +7,7 @@ with complete data replies. A key that is written or deleted meanwhile may or ma
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -35,8 +36,8 @@ class KeyPage:
     incomplete: int
     old: int = 0
     expired: Sequence[bytes] = ()
-    """The exact keys among `keys` that seem to have expired. The caller must get them, because a
-    restart of the owners can undo an expiry until a get has committed it."""
+    """The exact keys among `keys` that seem to be expired or deleted. The caller must get them,
+    because their values can return until a majority of the owners has the tombstone."""
 
 
 RangeEffect = RequestPage | FetchView | KeyPage
@@ -114,12 +115,15 @@ class PrefixListing:
         request, pages = self._request, self._pages.values()
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
         held: dict[bytes, bytes] = {}
+        votes: list[tuple[bytes, bytes]] = []
         join = _later if request.exact else merge
         for node, page in self._pages.items():
             count = len(page.keys) if end is None else bisect_right(page.keys, end)
             for key, state in islice(zip(page.keys, page.states, strict=True), count):
-                if request.exact and not self._has_votes(node, page, key):
-                    continue
+                if request.exact:
+                    if not self._has_votes(node, page, key):
+                        continue
+                    votes.append((key, state))
                 other = held.setdefault(key, state)
                 if other != state:
                     held[key] = join(other, state)
@@ -127,7 +131,13 @@ class PrefixListing:
             if page.cutoffs:
                 self._drop_removed(held, node, page)
         is_visible = _may_exist if request.exact else partial(has_value, now_ms=self._now_ms)
-        keys = sorted(key for key, state in held.items() if is_visible(state))
+        # A tombstone at a minority may never be committed, so a get must decide about its key.
+        unsure = {row for row, count in Counter(votes).items() if 2 * count <= self._ring.copies}
+        keys = sorted(
+            key
+            for key, state in held.items()
+            if is_visible(state) or ((key, state) in unsure and summary_from(state).ballot)
+        )
         is_last = end is None and len(keys) <= request.most
         keys = keys[: request.most]
         if len(keys) == request.most and not is_last:

@@ -177,7 +177,21 @@ def test_greatest_ballot_decides_whether_a_linearizable_key_exists() -> None:
         held = marks.get(ask.node, {})
         return Ranged(sorted(held), [held[key].to_bytes() for key in sorted(held)], True)
 
-    assert span(asked, answer).keys == [b"there"]
+    found = span(asked, answer)
+    assert (found.keys, found.expired) == ([b"gone", b"there"], (b"gone",))
+
+
+@pytest.mark.parametrize("count, to_get", [(1, [b"k"]), (2, [])])
+@pytest.mark.parametrize("others", [KeySummary(b"1", 4, 9), KeySummary(b"", 0, 0)])
+def test_listing_confirms_a_tombstone_by_a_get_unless_a_majority_has_it(count, to_get, others):
+    deleted_at = RING.owners(partition_of(b"k", RING.partitions))[:count]
+
+    def answer(ask: RequestPage) -> Ranged:
+        summary = KeySummary(b"2", 0, 0) if ask.node in deleted_at else others
+        return Ranged([b"k"], [summary.to_bytes()], True)
+
+    found = span(Range(b"", b"", 9, exact=True), answer)
+    assert found.keys == list(found.expired) == to_get
 
 
 @pytest.mark.parametrize("is_owner", [False, True])
