@@ -13,14 +13,14 @@ from math import gcd
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.content import has_value
+from dynamo_ray.core.exact.content import TIME, has_value, lifetime_of
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.version import KIND_AT, NEVER, SIMPLE_EXPIRY, SIMPLE_HEAD
 
 # A whole budget takes about 2 ms in C, and 15 ms in Python.
 BUDGET = 500_000
-TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 10, 50, 40  # for each key
+TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 10, 50, 50  # for each key
 ESTIMATE_MS = 5000  # how long an estimated share of dead keys is reused
 
 States = Mapping[bytes, bytes]
@@ -95,12 +95,18 @@ def scan_states(states: Any, wall_ms: int) -> Tally:
 
 
 def scan_registers(registers: States, wall_ms: int) -> Tally:
-    """Count or estimate a partition's Paxos registers (linearizable keys) that hold no value."""
+    """Count or estimate a partition's Paxos registers (linearizable keys) that are not live."""
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
-    share = sum(has_value(content_in(one)) for one in sample) / max(1, len(sample))
+    share = sum(_is_live_content(content_in(one), wall_ms) for one in sample) / max(1, len(sample))
     live = share * (len(registers) - (META_KEY in registers))
     return Tally(len(registers) - live, len(sample) * REGISTER_COST, step > 1)
+
+
+def _is_live_content(content: bytes, wall_ms: int) -> bool:
+    # A busy node keeps expired values for a minute. The writer's clock is good enough for a count.
+    ttl_ms, since = lifetime_of(content)
+    return wall_ms <= TIME.unpack_from(since)[0] + ttl_ms if ttl_ms else has_value(content)
 
 
 def _step(cost: int) -> int:

@@ -116,3 +116,9 @@ def test_live_key_count_includes_only_paxos_registers_with_a_value(new_map: Any)
     registers.update({b"%d" % i: encode_register(b"p", b"a", x) for i, x in enumerate(contents)})
     registers[META_KEY] = b"\xff" * 8
     assert Census([registers, new_map()], scan_registers).count(NOW) == (1, False)
+
+
+def test_expired_value_of_a_linearizable_key_is_not_counted_as_live():
+    content = Content(b"v", 1, ttl_ms=1000, since=NOW.to_bytes(8) + bytes(8))
+    census = Census([{b"k": encode_register(b"2", b"1", content.to_bytes())}], scan_registers)
+    assert [census.count(NOW + passed_ms).number for passed_ms in (1000, 1001)] == [1, 0]
