@@ -8,7 +8,6 @@ from operator import add
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.exact import ExactWrite
-from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.errors import (
@@ -293,7 +292,7 @@ class ExactWorkload:
         for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
             one = ExactCall(reader.name, key, kind, value)
             await reader.operate([one], history)
-            if one.end is NoResult.UNKNOWN and self.plan.skew_ms > ID_RETENTION_MS:
+            if one.end is NoResult.UNKNOWN and self.plan.skew_ms > self.plan.tombstone_ms:
                 # A new client's first id may be too old to remember, so contention leaves the
                 # outcome unknown. The reply has corrected the client's clock.
                 one = ExactCall(reader.name, key, kind, value)
