@@ -62,6 +62,7 @@ async def delete(
     the keys that begin with TEXT, ask for confirmation, and delete them all.
 
     If KEY holds a shared set, dict or flag (a CRDT), fails with exit code 8 unless you add --force.
+    --prefix deletes such keys without this check.
     """
     options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version

@@ -74,7 +74,7 @@ class RestoreCounts:
 
 @dataclass(slots=True)
 class DryRunCounts:
-    """A dry run's counts of backed-up keys: new, newer, concurrent, or already in the cluster."""
+    """A dry run's counts of backed-up keys, by how each compares with the cluster's copy."""
 
     new: int = 0
     newer_in_backup: int = 0

@@ -10,7 +10,7 @@ from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 class AsyncClientAddOns(AsyncSharedValues):
-    """Adds CRDT sets, dicts and flags to AsyncClient. Its `put` will not destroy an opened CRDT."""
+    """Adds CRDT sets, dicts and flags to AsyncClient, and guards recently used ones from `put`."""
 
 
 class ClientAddOns(SharedValues):

@@ -81,7 +81,8 @@ def start(
     machine.
 
     On several machines, each node has a coordinator beside it, unless `coordinators` fixes their
-    number. On a single machine, the default is 2, or half the node count with `nodes_per_machine`.
+    number. On a single machine, the default is 2. With `nodes_per_machine`, it is half the node
+    count, but at least 2.
 
     `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for a
     key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the

@@ -130,8 +130,9 @@ class AsyncSharedDict(_AsyncShared):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
     A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. If a field is assigned concurrently, the latest assignment
-    wins. Errors are the same as for AsyncSharedSet.
+    different fields never conflict. An assignment reads the field and replaces the values that it
+    finds. Among concurrent assignments, a set wins, or else the latest value. Errors are the same
+    as for AsyncSharedSet.
     """
 
     async def read(self) -> dict[str, Any]:
@@ -192,7 +193,7 @@ class AsyncSharedFlag(_AsyncShared):
 
 
 class AsyncSharedValues:
-    """A mixin that lets AsyncClient open CRDTs, and stops plain writes from overwriting them."""
+    """A mixin that lets AsyncClient open CRDTs, and guards the opened ones from plain writes."""
 
     def __init__(self) -> None:
         self._opened = OpenedKeys()

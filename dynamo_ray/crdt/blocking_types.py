@@ -62,7 +62,10 @@ class _Shared(BlockingMethods):
         return f"{type(self).__name__}({self._key!r})"
 
     def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
-        """Fetch the contents from the cluster, and display them in IPython or a notebook."""
+        """Fetch the contents from the cluster, and display them in IPython or a notebook.
+
+        `repr` does not fetch them, because loggers call it.
+        """
         contents = bool(self) if isinstance(self, SharedFlag) else self.read()
         printer.text(f"{self!r}: {shown(contents)}")
 
@@ -84,8 +87,9 @@ def _on_snapshot(name: str, read: Callable[[Any], Any] = lambda one: one) -> Cal
 class SharedSet(_Shared, MutableSet[Any]):
     """A set of str, bytes and int that many programs can change at once (`client.shared_set`).
 
-    Each change is atomic. If an item is added and removed concurrently, it stays in the set. Each
-    `in`, `len` or loop fetches the whole set; call `read` to get a local copy for repeated use.
+    Each change is atomic. A removal reads the set and undoes only the additions that it finds, so
+    an item that is added concurrently stays. Each `in`, `len` or loop fetches the whole set; call
+    `read` to get a local copy for repeated use.
 
     The methods raise the errors of `get` and `put`, and WrongTypeError if the key holds another
     type. After OperationTimeoutError, the call can be repeated.
@@ -191,9 +195,10 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
     A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. If a field is assigned concurrently, the latest assignment
-    wins. Each lookup fetches the whole dict and returns a copy of the value; `read` returns all
-    fields at once. Errors are the same as for SharedSet.
+    different fields never conflict. An assignment reads the field and replaces the values that it
+    finds. Among concurrent assignments, a set wins, or else the latest value. Each lookup fetches
+    the whole dict and returns a copy of the value; `read` returns all fields at once. Errors are
+    the same as for SharedSet.
     """
 
     def _open(self, client: AsyncSharedValues) -> AsyncSharedDict:

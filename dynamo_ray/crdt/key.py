@@ -217,7 +217,7 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return a CRDT delta that adds this edit's entries and marks its reserved ids as used."""
+        """Return a CRDT delta that adds this edit's entries and marks its reserved ids as seen."""
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
@@ -386,7 +386,7 @@ class _Change:
         return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
-        """Prepare to retry a put that was refused for too many siblings: wait, or merge them."""
+        """Prepare to retry a put refused for too many or too large siblings: wait, or merge."""
         if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
             self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))

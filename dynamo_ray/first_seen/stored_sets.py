@@ -1,8 +1,9 @@
 """Creates, checks and deletes the stored deduplication sets of `first_seen` (see logic/keys.py).
 
-A set is an append-only log, plus an id key that points to the log. A log with entries but no id key
-counts as damaged, unless it is flagged as deleted (VOID). To avoid false alarms, creation writes
-the id key before any entry, and deletion sets the flag first and removes it last.
+A set is an append-only log, plus an id key that points to the log. A log that holds keys but has no
+id key counts as damaged, unless it is flagged as deleted (VOID). To avoid false alarms, creation
+writes an empty log with its checksum first, and the id key last. Deletion sets the flag first and
+removes it last.
 """
 
 from __future__ import annotations

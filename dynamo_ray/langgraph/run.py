@@ -416,7 +416,7 @@ class GraphRun:
         return True
 
     async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return False if a checkpoint in `drafts` has a parent that has since been pruned.
+        """Return False if a prune has removed a draft's parent, or large values shared with it.
 
         A checkpoint needs its parent for shared large values, and to rebuild each `DeltaChannel`.
         """

@@ -18,8 +18,9 @@ class BatchPolicy(NamedTuple):
     request is recent for `fresh_s` seconds, so a hung node delays other keys only that long.
 
     After a reply to k operations, the queue waits for k new ones, as callers often send again at
-    once. `gathered` is the range of batch sizes worth waiting for. The wait is limited to
-    `max_gather_s`, and to the fraction `gather_share` of the last request's duration.
+    once. `gathered` is the range of batch sizes worth waiting for, and the wait ends at the
+    largest. It is also limited to `max_gather_s`, and to the fraction `gather_share` of the last
+    request's duration.
     """
 
     max_in_flight: float = math.inf

@@ -67,9 +67,9 @@ class ExactClient:
     """Builds requests for linearizable writes, with timestamped ids that identify retries.
 
     By default, the timestamps follow the cluster's time, as reported in replies. With
-    `keeps_own_time` they follow the local clock. Servers set that option, because the timestamps
-    determine when values and tombstones expire, and a client with a wrong clock can skew the
-    cluster's time.
+    `keeps_own_time` they follow the local clock, unless `begin` is given `is_corrected`. Servers
+    set `keeps_own_time`, because the timestamps determine when values and tombstones expire, and a
+    client with a wrong clock can skew the cluster's time.
 
     Replicas remember the ids to detect duplicates. With `reports_ended`, requests tell them which
     ids to forget. Otherwise each id is kept until it expires, which suits rarely rewritten keys.

@@ -2,7 +2,8 @@
 
 Besides the value, the content stores the ids and results of recent writes, so that a retry gets the
 same result and is not applied twice. An id is kept until its client reports the write as finished,
-or for about a minute. A write that arrives after that is refused, because it could be a duplicate.
+or for about a minute. A write whose id is older than that is refused, because it could be a
+duplicate.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Garbage-collects expired values and tombstones of linearizable keys, in batched Paxos rounds.
 
-1. A majority of the key's owners replace an expired value with a tombstone.
+1. A majority of the key's owners replace an expired value with a tombstone. The round skips the
+   prepare phase if bulk_rules.py allows.
 2. A tombstone is removed once the key's last write is too old for a client to retry. All owners
    must have accepted the tombstone under the same ballot; if not, a round first makes them agree.
 

@@ -19,7 +19,7 @@ SPARE_REPEATS = 256  # repeated entries that are always kept
 
 
 def compact(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
-    """Merge the siblings in `state` into one CRDT value, which must replace exactly those."""
+    """Merge the siblings in `state` into one CRDT value. Put it with the context of `state`."""
     # The dot of a reservation must stay unseen: its entries may be on their way, or on a node that
     # is down, and a state that had seen their names would remove them. No other dot names an entry,
     # so seeing those is harmless, and it keeps the spans contiguous.

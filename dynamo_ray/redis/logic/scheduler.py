@@ -218,7 +218,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Convert a key's commands to blind writes, or return None to use read-modify-write."""
+        """Convert a key's commands to blind writes. None if a read is needed or cheaper."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries

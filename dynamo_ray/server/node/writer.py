@@ -164,7 +164,7 @@ class Writer(Generic[Record]):
         self._in_thread(write, lambda working: self._on_end(records, size, working.result))
 
     def on_background_end(self, records: list[Record], is_written: bool) -> None:
-        """Handle the result of a background append. If it failed, retry in the log's thread."""
+        """Finish a background append. If it was not written, retry in the log's thread."""
         size = sum(map(self._size_of, records))
         if is_written:
             self._on_end(records, size, lambda: None)

@@ -29,7 +29,7 @@ class Cipher(Protocol):
 
 
 class PythonCipher:
-    """A Cipher that uses the `ssl` module. Unlike the C cipher, its calls are not atomic."""
+    """The fallback Cipher, using `ssl`. Other threads and signal handlers can run during a call."""
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
