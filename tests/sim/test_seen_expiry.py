@@ -7,6 +7,7 @@ import pytest
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.bulk import BulkProposer
+from dynamo_ray.core.exact.content import has_value
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.sim import plan
 from dynamo_ray.sim.plan import Plan
@@ -81,3 +82,28 @@ def test_listing_skips_expired_keys_with_low_batch_or_request_limits(monkeypatch
         play(run, fill)
         run.world.run(2)
         assert play(run, list_at_once) == [live] * listings
+
+
+def test_listing_with_a_node_down_commits_missed_deletes_and_still_reaches_its_limit():
+    keys = [b"l%02d" % number for number in range(9)]
+
+    async def delete_six(exact):
+        for key in keys[:6]:
+            await exact.delete(key)
+
+    async def first_two(exact):
+        return [key async for key in exact.keys(b"l", limit=2)]
+
+    with Run(1, Plan(nodes=3, partitions=1, clients=0), ()) as run:
+        run.begin()
+        stale, down, _ = run.cluster.nodes
+        play(run, lambda exact: exact.put_many(dict.fromkeys(keys, b"v")))
+        run.world.run(1)
+        stale.stop(power_loss=True)
+        play(run, delete_six)
+        down.stop(power_loss=True)
+        stale.start()
+        run.world.run(3)
+        assert play(run, first_two) == keys[6:8]
+        acceptor = stale.node.exact.acceptor
+        assert [key for key in keys if has_value(acceptor.register(0, key).content)] == keys[6:]
