@@ -24,7 +24,7 @@ from struct import Struct
 from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
-from greenlet import greenlet  # type: ignore[import-untyped]
+from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
@@ -444,6 +444,7 @@ class Thread:
         return bool(self._stack.dead)
 
     def run(self) -> None:
+        self._stack.parent = getcurrent()  # which is another thread if that kills their process
         self._stack.switch()
 
     def suspend(self) -> None:

@@ -157,3 +157,19 @@ def test_overlapping_appends_to_one_file_are_reported(is_concurrent: bool) -> No
 
     world.call(process, append_often())
     assert bool(world.problems) == is_concurrent
+
+
+def test_thread_that_kills_its_own_process_continues_after_the_other_threads_are_unwound() -> None:
+    """A node's log thread does this after a failed fsync, and then schedules the restart."""
+    world, events = World(1), list[str]()
+    process = world.process("n1", "n1")
+
+    def fail() -> None:
+        world.threads.sleep(0.1)
+        process.kill()
+        events.append("restart scheduled")
+
+    process.run_in_executor(None, world.threads.sleep, 10)
+    process.run_in_executor(None, fail)
+    world.run(1)
+    assert events == ["restart scheduled"]
