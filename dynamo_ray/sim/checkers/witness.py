@@ -12,6 +12,7 @@ from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
+from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.replica.fast_path import FastChanges
@@ -341,7 +342,9 @@ class Witness:
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            if kind not in (Range.KIND, Operate.KIND, Mint.KIND):
+            # After a downgrade, proposers send bulk rounds until they have learned of it.
+            is_late = kind == Accept.KIND and host.highest_level >= Level.BULK_ROUNDS
+            if not is_late and kind not in (Range.KIND, Operate.KIND, Mint.KIND):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_level(self, level: int, what: str) -> None:

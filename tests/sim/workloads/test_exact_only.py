@@ -97,3 +97,12 @@ def test_random_simulations_detect_a_missing_ballot_check_in_c_code(tmp_path, mo
     assert run_exact(0).ok
     rules.switch_to(0)
     assert any(map(is_not_linearizable, range(300)))
+
+
+@needs_c
+@pytest.mark.parametrize(
+    "seed", [11622, 20068, 26326], ids=["skewed clocks", "failed fsync in a thread", "downgrade"]
+)
+def test_cluster_recovers_from_rare_combinations_of_faults(seed: int) -> None:
+    result = run_exact(seed, ladder=False)
+    assert result.ok, result.report()
