@@ -45,7 +45,7 @@ async def coordinating_client(cluster):
 
 
 @pytest.mark.extended
-def test_members_with_different_settings_serve_and_clients_learn_the_change(tmp_path):
+def test_requests_succeed_while_only_some_members_have_a_new_setting(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=2)) as cluster:
             clients = [await cluster.connect(), await coordinating_client(cluster)]

@@ -78,7 +78,7 @@ def coordinator_in_use(cluster):
     return next(name for name, one in cluster.coordinators.items() if one.watches.machine.count)
 
 
-def test_wait_for_a_key_change_returns_after_a_put_an_add_a_renew_or_a_delete(tmp_path):
+def test_every_kind_of_write_wakes_a_client_that_waits_on_the_key(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, exact, writer):
             seen = []
