@@ -4,7 +4,7 @@
 
 A client writes new keys at full pace to three nodes in a child process: first without a lifetime,
 then with each lifetime, on a new cluster each time. The rates are those of the last half of each
-run, when the removal of tombstones has begun.
+run, when the removal of tombstones has begun. A failed write ends the benchmark.
 """
 
 from __future__ import annotations
@@ -21,11 +21,10 @@ import uvloop
 
 from benchmarks.alone import SERVE, Apart, resident_bytes, run_members, serve
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import BatchError
 from dynamo_ray.server.node.server import NodeServer
 
 IN_FLIGHT, BATCH_KEYS, SAMPLES = 4, 64, 12
-PAUSE_S = 0.5  # after a failed write
+BASELINE_S = 60  # keys without a lifetime would fill the memory in a longer run
 VALUE = bytes(100)
 
 
@@ -47,12 +46,8 @@ async def write(ttl_s: float | None, seconds: float) -> list[Sample]:
         nonlocal written
         while len(samples) <= SAMPLES:
             keys = [b"new-%012d" % next(numbers) for _ in range(BATCH_KEYS)]
-            try:
-                await cluster.client.exact.put_many(dict.fromkeys(keys, VALUE), ttl_s=ttl_s)
-                written += BATCH_KEYS
-            except BatchError as error:
-                print(f"  {error}", flush=True)
-                await asyncio.sleep(PAUSE_S)
+            await cluster.client.exact.put_many(dict.fromkeys(keys, VALUE), ttl_s=ttl_s)
+            written += BATCH_KEYS
 
     async def sampler() -> None:
         began = perf_counter()
@@ -86,7 +81,7 @@ async def run(ttls_s: Sequence[float], seconds: float) -> None:
     for ttl_s in (None, *ttls_s):
         name = f"lifetime of {ttl_s:g} s" if ttl_s else "no lifetime"
         print(name, flush=True)
-        results[name] = rates(await write(ttl_s, seconds))
+        results[name] = rates(await write(ttl_s, seconds if ttl_s else min(seconds, BASELINE_S)))
     base_per_s, base_us = results["no lifetime"]
     for name, (per_s, cpu_us) in results.items():
         print(
@@ -106,7 +101,7 @@ def main(argv: Sequence[str]) -> None:
         run_members(serve(_answer))
         return
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=180, help="the length of each run")
+    parser.add_argument("--seconds", type=float, default=180, help="per lifetime")
     parser.add_argument("--ttl", type=float, action="append", help="a lifetime in seconds")
     options = parser.parse_args(argv)
     uvloop.run(run(options.ttl or [1.0, 30.0], options.seconds))
