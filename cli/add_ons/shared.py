@@ -110,10 +110,9 @@ def _name_for_json(name: Any) -> str:
 async def check_plain_write(
     client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
 ) -> bool | None:
-    """Read `key`, and raise CommandError if writing `value` (None: deleting) would erase a CRDT.
+    """Raise CommandError if writing `value` to `key` would erase a CRDT. For a delete, pass None.
 
-    Returns whether the key has a value. Returns None if `value` is itself a CRDT, or if the read
-    fails: a write must remain possible without a read quorum.
+    Returns whether the key currently has a value, or None if the key was not read.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 
@@ -121,7 +120,7 @@ async def check_plain_write(
         return None
     try:
         found = await client.get(key_bytes(key), timeout_s=timeout_s)
-    except DynamoError:
+    except DynamoError:  # a write must remain possible without a read quorum
         return None
     if not any(map(is_shared, found.values)):
         return found.found

@@ -1,7 +1,7 @@
 """Reads CSV, TSV and other delimited files with a header row, for `load`.
 
 This uses Python's `csv` module, because pyarrow's reader gives no line numbers, which `load` needs
-to name a refused row. Both return wrong cells for a stray quote, so the quoting is checked here.
+to name a refused row. Both parsers misread stray quotes, so this module checks the quoting itself.
 """
 
 from __future__ import annotations

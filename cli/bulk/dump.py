@@ -117,7 +117,7 @@ async def dump(
 
 @contextmanager
 def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
-    """Yield a dump writer in the format of `path`'s extension; without a path, NDJSON to stdout."""
+    """Yield a dump writer for `path`'s file type. If `path` is None, it prints NDJSON."""
     if path is None:
         yield NdJsonSink(sys.stdout.buffer, exact)
         return
@@ -139,7 +139,10 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
 ) -> int:
-    """Write the dump. Return an estimate of the exact keys left out (0 if `exact` or `prefix`)."""
+    """Write the keys that begin with `prefix`, and their values, to `sink`.
+
+    A full dump of ordinary keys returns roughly how many exact keys it omits. Other dumps return 0.
+    """
     from dynamo_ray.admin.scan import open_reader
 
     def write(page: Any) -> None:

@@ -62,7 +62,7 @@ class Columns:
     def of_dump(self, has_exact_keys: bool) -> Columns:
         """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
 
-        Raises UsageError if the file `has_exact_keys` but the user did not pass --exact.
+        Raises UsageError if the file holds exact keys but the user did not pass --exact.
         """
         if has_exact_keys and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
@@ -72,12 +72,12 @@ class Columns:
     def resolve(self, names: Sequence[str], has_paths: bool = False) -> Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
 
-        Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
-        no match for a column, or several. `--key a,b` means two columns unless one is named "a,b".
+        Ignores case and surrounding spaces. Raises UsageError unless each has exactly one match.
         """
         names = [*names, *(name for name in self.partition if name not in names)]
         keys: list[str] = []
         for wanted in self.keys:
+            # `--key a,b` means two columns, unless the header has a column named "a,b".
             is_list = "," in wanted and not is_name(wanted, names)
             parts = wanted.split(",") if is_list else [wanted]
             keys += [_match_column(part, names, has_paths) for part in parts]

@@ -196,9 +196,9 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error message if `row` and earlier rows disagree on a dotted name, else "".
+        """Return an error message if a dotted column name changes its meaning in `row`, else "".
 
-        A name like `a.b` means the field "a.b" if a row has one, and otherwise `b` nested in `a`.
+        `a.b` means the field "a.b" in a row that has one. In other rows it means `b` nested in `a`.
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
@@ -211,10 +211,9 @@ class JsonSource(TextSource):
         return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
-        """Strip DynamoDB or MongoDB type wrappers from a row. Return it and a notice for the user.
+        """Strip DynamoDB or MongoDB type wrappers, such as {"S": "text"}, from a row.
 
-        Wrappers, such as {"S": "text"}, are kept if --key points into one, as in `id.S`. For
-        backward compatibility, MongoDB's are also kept if --key is one unwrapped top-level field.
+        Returns (row, notice for the user). The wrappers stay if --key needs them, as `id.S` does.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:
@@ -230,6 +229,7 @@ class JsonSource(TextSource):
         if "_id" not in row:
             return row, ""
         keys = self._columns_of(row).keys
+        # For backward compatibility, keep MongoDB's wrappers if --key is one plain top-level field.
         return (row, WRAPPED) if len(keys) == 1 and is_name(keys[0], list(row)) else (plain, export)
 
     def _key_of(self, row: dict[str, Any]) -> list[Any]:

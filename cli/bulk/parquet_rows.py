@@ -167,14 +167,12 @@ class ParquetSource(Source):
                 yield dict(zip(names, row, strict=True))
 
     def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
-        """Yield each batch of rows, paired with a copy of its INT96 timestamps in milliseconds.
-
-        The batch holds them as 64-bit nanoseconds, which are precise but overflow for remote dates.
-        """
+        """Yield each batch of rows, paired with a copy of its INT96 timestamps in milliseconds."""
         batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
         if not self._int96:
             yield from ((batch, batch) for batch in batches)
             return
+        # The default unit, nanoseconds, is precise but overflows 64 bits for distant dates.
         again = pq.ParquetFile(
             self._input, metadata=self._file.metadata, coerce_int96_timestamp_unit="ms"
         ).iter_batches(PARQUET_ROWS, columns=self._int96)
@@ -188,10 +186,8 @@ class ParquetSource(Source):
 
 
 def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
-    """Return the Arrow schema stored in Parquet metadata if its columns are `names`, else None.
-
-    This is needed because pyarrow's Parquet reader restores only part of that schema.
-    """
+    """Return the Arrow schema stored in Parquet metadata if its columns are `names`, else None."""
+    # Decode it here, because pyarrow's Parquet reader restores only part of the schema.
     with suppress(*CORRUPT):
         schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))
         return schema if schema.names == names else None

@@ -63,7 +63,7 @@ codecs.register_error("dynamo_ray.marked", _escape_invalid)
 
 
 class _CountingReader(io.RawIOBase):
-    """A stream that counts the bytes read. The first read waits for the file's magic bytes."""
+    """A stream that counts the bytes read."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -76,6 +76,7 @@ class _CountingReader(io.RawIOBase):
         got = 0
         while more := self._file.readinto1(memoryview(buffer)[got:]):
             got += more
+            # The first read must return enough bytes to detect the compression format.
             if self.count + got >= MAGIC_BYTES:
                 break
         self.count += got

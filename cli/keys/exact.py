@@ -69,10 +69,7 @@ async def has_value(
 async def other_kind_advice(
     client: AsyncClient, key: str, exact: bool, timeout_s: float | None
 ) -> str:
-    """Return advice to add or omit --exact, for appending to a "key not found" error.
-
-    Returns "" unless `key` exists in the other namespace (ordinary if `exact`, otherwise exact).
-    """
+    """Return advice to add or omit --exact if doing so would find the missing `key`, else ""."""
     if not await has_value(client, key, not exact, timeout_s):
         return ""
     if exact:

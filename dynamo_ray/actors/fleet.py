@@ -303,7 +303,7 @@ def publish_within(
 
 
 def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
-    """Return the paths of the cluster's data directory, one for each node that reported it."""
+    """Return the parent of each node's data directory, skipping nodes that reported none."""
     return [Path(one["data_dir"]).parent for one in statuses.values() if "data_dir" in one]
 
 

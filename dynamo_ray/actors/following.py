@@ -75,7 +75,7 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """On the leader, adapt the storage nodes to Ray's machines; return whether any changed."""
+        """Adapt the storage nodes to Ray's machines (leader only). Return whether nodes changed."""
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

@@ -88,7 +88,7 @@ def needed(cluster: str, me: str) -> list[Repair]:
 
 
 def _share_addresses(info: ClusterInfo) -> None:
-    """Tell the nodes each other's addresses via Ray. Gossip cannot if all addresses changed."""
+    """Send the nodes each other's addresses via Ray, as gossip fails if all addresses changed."""
     cluster = info.config.name
     nodes = fleet.members(cluster, NODE)
     for name in fleet.answering(cluster, NODE, random.sample([*nodes], min(len(nodes), SAMPLE))):

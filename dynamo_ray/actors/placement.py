@@ -130,8 +130,9 @@ def spread_machines(
 ) -> list[Machine]:
     """Return the machines that can hold the data directory `folder` of a `--spread` cluster.
 
-    Each new machine gets a generated name, not yet written to its disk. New machines must have a
-    Ray node id in `only`, if given. `copies` is the number of machines that a new cluster needs.
+    A machine with an unnamed disk is new. It gets a generated name, which is not saved yet.
+    `only` limits the new machines to these Ray node ids.
+    Ray's head becomes a new machine only if fewer than `copies` other machines are usable.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -156,7 +157,10 @@ def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
 
 
 def name_disks(folder: str, machines: Sequence[Machine]) -> None:
-    """Name all new machines' disks. If any fails, erase the names and raise DataDirectoryError."""
+    """Write each new machine's name to its disk.
+
+    If any write fails, erases the names just written and raises DataDirectoryError.
+    """
     if not (new := [one for one in machines if one.is_new]):
         return
     named = {one.name for one in try_to_name(folder, new)}
@@ -195,10 +199,10 @@ def _inspected(folder: str) -> list[RayNode]:
 
 
 def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
-    """Check whether the data directory `folder` is usable on Ray nodes, and cache the results.
+    """Inspect the data directory `folder` on some Ray nodes. Cache and return {Ray node id: Disk}.
 
-    `names` is {id of a Ray node to check: name to give its disk if unnamed, or "" for none}.
-    Returns {Ray node id: Disk}, where a Disk holds the disk's name and any problem found.
+    The keys of `names` are the ids of those nodes. Each value is a name to save on the node's disk
+    if the disk has none yet. An empty name is not saved.
     """
     path = Path(folder)
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}

@@ -30,7 +30,8 @@ _log = logging.getLogger("dynamo_ray.pool")
 def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    `homes` maps their names to machines ("" for any). If one fails, this stops them all and raises.
+    `homes` maps each coordinator's name to its preferred machine ("" for any).
+    If any coordinator fails to start, stops all the new ones and raises the error.
     """
     handles: dict[str, Any] = {}
     try:

@@ -1,7 +1,7 @@
 """Restarts the members of a dead machine on its replacement, without waiting for Ray.
 
 Ray is set to declare a machine dead only after 15 minutes, so that members survive a network
-partition. But if a new machine has an unresponsive one's name, the old one counts as replaced.
+partition. This module acts sooner when a new machine joins under the name of an unresponsive one.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _log = logging.getLogger("dynamo_ray.pool")
 def monitor_machines(cluster: str, me: str, view: Callable[[], View] = View) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
-    Each coordinator runs this loop, and passes its own name as `me`. Listing Ray's machines is
-    expensive in a large cluster, so only the few coordinators whose names sort first poll.
+    Each coordinator runs this loop, and passes its own name as `me`.
     """
     since: dict[str, float] = {}
     while True:
         time.sleep(POLL_S)
+        # Listing Ray's machines is expensive in a large cluster, so only a few coordinators poll.
         if sum(one.name < me for one in serving(view())) >= MONITORS:
             since = {}
             continue

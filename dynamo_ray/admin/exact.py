@@ -127,8 +127,8 @@ async def keys_of(
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield a partition's linearizable keys, in batches small enough to read in one request.
 
-    Raises UnavailableError unless a majority of the owners can list the keys. If `lost` is given,
-    a partition whose owners have lost their Paxos state is added to `lost` instead of raising.
+    Raises UnavailableError unless a majority of the owners can list the keys. To tolerate lost
+    Paxos state, pass a set as `lost`. An affected partition is then skipped and added to the set.
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.

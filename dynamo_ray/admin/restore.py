@@ -192,7 +192,10 @@ class _Restorer:
         return self._result
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
-        """Read the current states of the keys `saved` from all nodes. Other keys are counted."""
+        """Return the current states of the backed-up keys `saved`, read from all nodes.
+
+        The restore report counts any other live keys that the scan finds as ONLY_IN_CLUSTER.
+        """
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held = {}
         async for rows in reader.states(self._partition, self._source.prefix):

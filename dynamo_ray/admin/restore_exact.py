@@ -115,8 +115,7 @@ class ExactRestorer:
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
         """Compare the cluster's linearizable keys in a partition with the backed-up keys `saved`.
 
-        When overwriting, counts or deletes the keys that are not in `saved`. In a dry run, returns
-        the keys that a tombstone would keep from being restored; otherwise returns an empty set.
+        Returns the keys that a tombstone would keep from being restored (empty unless a dry run).
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
@@ -124,6 +123,7 @@ class ExactRestorer:
         async for page in liveness_of(self._reader, self._values, partition):
             deleted += [key for key, is_live in page.items() if not is_live and key in saved]
             if self._overwrite:
+                # Also deletes unsaved keys that belong to an overwritten multi-key object.
                 await self._count_unsaved([x for x in page if page[x] and x not in saved])
         if not self._dry_run:
             return set()
@@ -211,7 +211,8 @@ class ExactRestorer:
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
-        """Return whether `row`'s TTL has run out; False for a multi-key object's non-root keys."""
+        """Return whether the TTL of the backed-up `row` has run out."""
+        # In a multi-key object, only the root key can count as expired.
         return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
 
     def _left_ms(self, row: ExactRow) -> int:

@@ -37,10 +37,9 @@ def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
 
 
 def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
-    """Return (a summary of the backup's keys that match `prefix`, a warning or "").
+    """Summarize which of the backup's keys `prefix` selects. Return (summary, warning or "").
 
-    It warns if `prefix` is the name of a LangGraph thread or deduplication set but also selects
-    others, as `t1` selects `t10`. Raises BackupRefusedError if a backup file is damaged.
+    Raises BackupRefusedError if a backup file is damaged.
     """
     count, first = 0, list[bytes]()
     try:
@@ -54,6 +53,7 @@ def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
     text = f"the prefix selects {count:,} of the backup's keys{': ' * bool(count)}{names}"
     if count < 2 or first[0] != prefix or not is_thread_or_set(prefix):
         return text, ""
+    # The user probably means one LangGraph thread or deduplication set, but `t1` selects `t10` too.
     advice = f"to restore only that one, use the prefix {quoted(own_prefix(prefix))}"
     return text, f"{quoted(prefix)} also selects threads or sets with longer names; {advice}"
 

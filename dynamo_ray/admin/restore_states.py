@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return the outcome ONLY_IN_CLUSTER for a key not in the backup; None if it has no value."""
+    """Return the Decision for a key that the backup lacks, or None if it is deleted or expired."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

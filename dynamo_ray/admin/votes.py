@@ -137,8 +137,8 @@ async def losses(cluster: ClusterInternals) -> Losses:
 async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Losses:
     """Tell the nodes to accept that Paxos state was lost, and to resume voting without it.
 
-    Waits up to `wait_s`; returns the nodes that still lack that state or are down. Changes nothing
-    if any node is down. Raises BadRequestError if a node's release is too old for this request.
+    Waits up to `wait_s` for them to resume, and returns those that have not or are down. Changes
+    nothing if any node is down. Raises BadRequestError if a node's release is too old.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.discover()

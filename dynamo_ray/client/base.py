@@ -122,9 +122,9 @@ class BaseClient:
         timeout_s: float | TimeBudget | None = None,
         ttl_s: float | None = None,
     ) -> Written:
-        """Replace the values that an `update` read (`found`) with `changed`; None deletes the key.
+        """Write `changed`, the new value of an `update`, in place of the values in `found`.
 
-        A write that times out is retried with the same put id.
+        Deletes the key if `changed` is None. A timed-out write is retried with the same put id.
         """
         budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)

@@ -186,7 +186,7 @@ class Found(FoundBase, Generic[V_co]):
 
     @property
     def expiry_ms(self) -> int:
-        """The latest expiry among the key's values, in ms since 1970; 0 if any never expires."""
+        """When the last of the key's values expires, in ms since 1970. 0 means never."""
         state = self._state
         if state is None or never_expires(state):
             return 0

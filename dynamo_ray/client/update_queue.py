@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """An in-process lock on a key, for one `update` call. Calling `end` is always safe."""
+    """An in-process lock on a key, for one `update` call. `end` is safe even if it is not held."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 
@@ -123,7 +123,7 @@ class UpdateQueue:
                 self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
 
     def _grant(self, key: bytes) -> None:
-        """Give the key's lock to the first waiter. If the lock is held, schedule its expiry."""
+        """If the key's lock is free, give it to the first waiter. Otherwise schedule its expiry."""
         if (expiry := self._expiries.pop(key, None)) is not None:
             expiry.cancel()
         waiting = self._waiting.get(key)

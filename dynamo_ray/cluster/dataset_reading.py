@@ -99,7 +99,7 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
     """Return the value for each Dataset row that `key` produces. Normally there is one row.
 
-    `shared` > 1 means unmergeable CRDT siblings. Each then gets a row, unless siblings="list".
+    `shared` is the number of siblings that are CRDT states.
     """
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]

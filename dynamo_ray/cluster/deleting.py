@@ -130,7 +130,7 @@ def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None
 def _nodes_by_machine(
     stopped: StoredCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
-    """Return {machine: names of the nodes to delete there, or None if already deleted}."""
+    """Return the names of the nodes to delete, by machine. None marks a machine that is done."""
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
     if (stored := read_stored(stopped.folder)) and stored.deleting:
         return {**nodes, **stored.deleting}

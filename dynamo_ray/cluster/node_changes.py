@@ -385,11 +385,12 @@ class NodeChanges:
     ) -> str:
         """Replace a permanently lost node with a new one, and return the new node's name.
 
-        The data is copied from the other owners, and `moved` is called with the progress. This
-        cannot be undone: if the old node returns, it is ignored. Unless `force` is set, raises
-        BadRequestError if the old node is up or a key's copies would span fewer machines or zones,
-        and UnsafeChangeError if fewer than W other copies are live. Raises TimeoutError after
-        `timeout_s`.
+        The data is copied from the other owners, and `moved` is called with the progress. The
+        replacement is final: if the old node returns, it is ignored.
+
+        Raises BadRequestError if the old node is up, or if a key's copies would span fewer machines
+        or zones. Raises UnsafeChangeError if fewer than W other copies are live. `force` skips
+        these checks. Raises TimeoutError after `timeout_s`.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         site = site_for(self.name, new, old=old)
@@ -444,11 +445,11 @@ class NodeChanges:
     ) -> Restart:
         """Restart all members, or those in `members`, one at a time while the cluster serves.
 
-        Raises TimeoutError if it waits over `wait_s` for a member to come back or for the cluster
-        to be healthy. Returns the plan. With `dry_run`, nothing is restarted.
+        Returns the restart plan. With `dry_run`, nothing is restarted. `wait_s` limits each wait
+        for a member to come back or for the cluster to be healthy.
 
         Raises BadRequestError for an unknown name or if a restart would change a member's release,
-        and UnavailableError if the cluster is not healthy enough to begin.
+        UnavailableError if the cluster is too unhealthy to begin, and TimeoutError after `wait_s`.
         """
         if members is not None:
             members = plain_list("members", members, 'a list of names, as ["n1"]', plain_text)

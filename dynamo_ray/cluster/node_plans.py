@@ -147,9 +147,9 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """If a new node would relieve only its own zone, return advice to enlarge the smaller zones.
+    """Return advice to add nodes to the smaller zones too, or "" if the advice does not apply.
 
-    Otherwise, or if no zone is smaller, return "".
+    It applies when a new node would take load only from nodes in its own zone.
     """
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}

@@ -224,7 +224,7 @@ class StartArguments:
         return encryption_mode(self.encrypt) if self.encrypt else before
 
     def redis(self, before: int | None) -> int | None:
-        """Return the requested Redis port, or else the previous port `before`. None means off."""
+        """Return the Redis port to use, or None for off. The default is the old port, `before`."""
         return before if self.redis_port is None else plain_port(self.redis_port)
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
@@ -279,7 +279,10 @@ def plain_port(given: int | str | None) -> int | None:
 
 
 def plain_following(given: object) -> float | None:
-    """Validate `follow_machines`; return the seconds until a lost machine is replaced (0: off)."""
+    """Validate `follow_machines`, and return the seconds until a lost machine is replaced.
+
+    Returns 0 if the option is off, and None if it was not given.
+    """
     if given is None or isinstance(given, bool):
         return None if given is None else REPLACE_AFTER_S * given
     seconds = float(plain_number("follow_machines", given))

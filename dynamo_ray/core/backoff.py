@@ -13,8 +13,9 @@ class RandomSource(Protocol):
 
 
 class Backoff:
-    """Pauses that grow by `factor` from `first_s` to `max_s`, or are constant without `max_s`.
+    """Generates pauses that grow by `factor`, from `first_s` up to `max_s`.
 
+    Without `max_s`, the pauses do not grow.
     With `rng`, each pause is multiplied by a random number in the range `jitter`.
     """
 

@@ -136,11 +136,9 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
 
 
 def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
-    """Split a change of settings into safe steps, and return the settings for each rolling restart.
-
-    Time-outs can rise only gradually. A node that has not restarted yet removes tombstones assuming
-    that no message outlives the old `max_message_lifetime_s` (rule joint-removal).
-    """
+    """Split a change of settings into safe steps. Return the settings for each rolling restart."""
+    # Time-outs must rise gradually: until a node restarts, it relies on its old
+    # `max_message_lifetime_s` to decide when tombstones can be removed (rule joint-removal).
     found = [_next_step(running, wanted)]
     while found[-1] != wanted:
         if len(found) == MAX_STEPS:

@@ -323,9 +323,9 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client to rewrite the CRDT with a new TTL and with our put (`change`).
+        """Wait for another client to renew the CRDT's TTL in a rewrite that includes our `change`.
 
-        Returns None if one did. Otherwise returns the latest read, for the caller to rewrite.
+        Returns None on success. Otherwise returns the latest read, so that the caller can renew it.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -386,7 +386,7 @@ class _Change:
         return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
-        """Prepare to retry a put refused for too many or too large siblings: wait, or merge."""
+        """Make room for a put that hit the sibling limit, by waiting or by merging siblings."""
         if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
             self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))

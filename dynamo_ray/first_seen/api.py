@@ -37,9 +37,9 @@ class AsyncFirstSeen:
     ) -> list[bool]:
         """Add `keys` to the deduplication set `name`, and return for each key whether it was new.
 
-        If several calls pass the same key, exactly one gets True, at the key's first position. Keys
-        are str, bytes or int of any length. A rerun of a Ray task, or a call repeated with the same
-        `call_id`, gets True for the same keys as before.
+        Keys are str, bytes or int of any length. If several calls pass the same new key, exactly
+        one gets True. Within a call, only a key's first occurrence can get True. A rerun of a Ray
+        task, or a call repeated with the same `call_id`, gets True for the same keys as before.
 
         Raises the errors of `put`. A call that fails may have added some keys. If this client
         repeats the call with the same `keys`, those added keys are still reported as new.

@@ -41,7 +41,10 @@ class TaskRun(NamedTuple):
 
 
 def current_run() -> TaskRun | None:
-    """Return the current Ray task attempt, or None. Warns if a rerun could look like a new task."""
+    """Return the attempt of the Ray task that this thread is running, or None outside a task.
+
+    Warns if Ray could repeat the caller's work under a different task id.
+    """
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
     run = None

@@ -77,10 +77,9 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset the set's checksum if the set was rolled back, and return whether it was.
+        """Reset the set's checksum if its data was rolled back. Return True in that case.
 
-        After a restore from backup or `repair accept-loss`, the checksum may not match the data.
-        Both are detected by a jump in the version of `id_`, the key that holds the set's id.
+        A rollback (a restore or `repair accept-loss`) can leave a checksum that no longer matches.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -88,6 +87,7 @@ class StoredSet:
             record = None if keys.needs_checksum(log) else empty_record(log)
         else:
             record = decode_record(log, stored.value)
+        # A rollback shows as a jump in the version of `id_`, the key that holds the set's id.
         if record is None or id_.version < record.id_version + VERSION_GAP:
             return False
         name = self._name.decode(errors="backslashreplace")

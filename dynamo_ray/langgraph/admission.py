@@ -76,10 +76,10 @@ def position_of(head: Head) -> Position:
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
     """Return why the run `run_id` may not write to a LangGraph thread, or None if it may.
 
-    `head` is the thread's current metadata, and `has_acquired` says whether the run has written.
-    `seen` is the thread's version that the run last recorded, by reading or writing. It is None if
-    the run never read the thread; such a run may always write.
+    `head` is the thread's current metadata. `has_acquired` is True if the run has written before.
+    `seen` is the thread's version at the run's last read or write.
     """
+    # A run that never read the thread (`seen` is None) may always write.
     if head.writer == run_id or seen is None:
         return None
     if not has_acquired and (seen == position_of(head) or (seen.is_empty and head.is_empty)):
@@ -138,9 +138,9 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
     """Return whether the run that stored the resume value `answer` may still be running.
 
-    The run counts as ended once the checkpoint's `writes` include an interrupt or error from it or
-    from a later run. Run numbers (epochs) decide this, because writes may be stored out of order.
+    The run has ended if `writes` include an interrupt or error from that run or a later one.
     """
+    # Writes may be stored out of order, so compare their run numbers (epochs).
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     return 0 < last_stop(writes) < answer.epoch
 

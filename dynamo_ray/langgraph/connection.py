@@ -128,7 +128,7 @@ class ExactConnection(ABC):
         return version
 
     async def pause(self, backoff: Backoff) -> bool:
-        """Wait before the next attempt. Return False instead if RETRY_S have passed."""
+        """Sleep before a retry and return True. After RETRY_S of retrying, just return False."""
         if backoff.has_lasted(RETRY_S, runtime.monotonic()):
             return False
         await self.sleep(backoff.next_s())

@@ -1,7 +1,6 @@
 """Stores each LangGraph item in one linearizable key, and a very large value in extra chunk keys.
 
-A put first writes the immutable chunks ("pieces"), then replaces the item by compare-and-set. Each
-chunk's key names the version to be replaced, so cleanup can tell whether the put can still succeed.
+A put first writes the immutable chunks ("pieces"), then replaces the item by compare-and-set.
 """
 
 from __future__ import annotations
@@ -89,7 +88,7 @@ class Items:
         return {key: _decode(key, found[key]) for key in wanted if key in found}
 
     async def write(self, puts: Mapping[bytes, PutOp]) -> None:
-        """Write items. Each is read first and written conditionally, to keep its creation time."""
+        """Write items, keeping the creation time of those that already exist."""
         backoff = new_backoff()
         while puts:
             old = await self.read_without_values(puts)
@@ -201,6 +200,7 @@ def _encode(key: bytes, op: PutOp, old: Stored | None) -> tuple[bytes, dict[byte
     fields["format"] = NEWEST_FORMAT
     if len(packed) <= size // 2:
         return _json(fields, packed=base64.b64encode(packed).decode()), {}
+    # The expected version in each chunk's key tells cleanup whether this put can still succeed.
     name = f"{0 if old is None else old.version}/{random_name()}"
     pieces = {
         layout.item_piece(key, name, index): packed[start : start + size]

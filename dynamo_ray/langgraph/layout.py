@@ -59,9 +59,9 @@ class ThreadKeys:
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
         """Return the storage key for a batch of old checkpoints, under the prefix `area`.
 
-        The key describes the batch, so that searches can skip it unread. It holds the range of the
-        checkpoint `ids`, the `last` sequence number, and `so_far`, which adds in all older batches.
+        `last` is the batch's highest sequence number. `so_far` summarises this and older batches.
         """
+        # The key describes the batch, so that a search can skip the batch without reading it.
         lowest, highest, highest_so_far = (
             _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
         )

@@ -51,9 +51,9 @@ _last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
 @dataclass
 class Waiting:
-    """An item in the commit queue. The commit replaces `entry` with the entry as it was stored."""
+    """A checkpoint or a task's writes, queued to be committed."""
 
-    entry: Entry
+    entry: Entry  # a draft at first; after the commit, the entry as it was stored
     is_direct: bool = False  # it comes from the program itself, and not from LangGraph
     is_done: bool = False
     wake: Callable[[], object] | None = None  # ends its caller's wait for the step's checkpoint
@@ -211,7 +211,7 @@ class GraphRun:
     def refuse(self, reason: Refusal) -> None:
         """Record a conflict, so that this graph run's later writes raise ThreadMovedOnError.
 
-        A conflicting resume value from another process is ignored if the run there has ended.
+        For `Refusal.ANSWERED` by a run in another process, they raise only if that run is alive.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -361,11 +361,9 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, clearing `is_unordered` on the first if it is the newest checkpoint.
-
-        That flag is set on imported and overwritten checkpoints, which may belong earlier in time.
-        """
+        """Return `drafts`, marking the first as ordered if it becomes the latest checkpoint."""
         first = drafts[0]
+        # Imported and overwritten checkpoints start as unordered, since they may belong earlier.
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts
         snapshot = self.thread.snapshot(head, first.namespace)
@@ -416,7 +414,7 @@ class GraphRun:
         return True
 
     async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return False if a prune has removed a draft's parent, or large values shared with it.
+        """Return whether each draft's parent checkpoint is still intact after any pruning.
 
         A checkpoint needs its parent for shared large values, and to rebuild each `DeltaChannel`.
         """

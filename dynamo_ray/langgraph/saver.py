@@ -142,17 +142,17 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Handle a `Command(resume=...)` value that an earlier run left in the checkpoint `found`.
+        """Tell `run` of an unfinished run's `Command(resume=...)` value, to detect conflicts.
 
-        If the earlier run may still be going, `run` remembers the value to detect conflicts. If the
-        value is outdated, or `run` could not detect a conflict, the value is removed from `found`.
+        A value that is unsafe to reuse is instead removed from `found.pending_writes`.
         """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:
             return
         is_open = admission.is_open(answer, writes)
-        # A run that writes only at its end does not show which answers it has used.
+        # A run that writes only at its end does not show which answers it has used, so a conflict
+        # would go undetected.
         is_unwatched = is_open and writes_only_at_exit(config["configurable"])
         if is_unwatched or admission.is_outdated(answer, writes):
             del found.pending_writes[writes.index(answer)]

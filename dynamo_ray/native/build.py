@@ -1,8 +1,8 @@
 """A hatchling build hook that compiles the optional C extension.
 
 If compiling fails, the wheel is pure Python, which behaves the same but is slower. Since pip and uv
-hide build output, the wheel stores the reason, for the CLI's `start`, `status` and `version`.
-DYNAMO_RAY_NATIVE=0 skips compiling, and the values in REQUIRED_BUILDS make a compile error fatal.
+hide build output, the error is saved for the `start`, `status` and `version` commands to show.
+Set DYNAMO_RAY_NATIVE to 0 to skip compiling, or to a key of REQUIRED_BUILDS to make errors fatal.
 
 A wheel with the extension is tagged with the Python version and platform that built it.
 """

@@ -28,7 +28,7 @@ _inherited: list[object] = []
 class PerProcess(dict[int, T]):
     """A dict keyed by process id, so that a forked child does not use its parent's value.
 
-    The child must not free that value either, because the parent still uses the sockets in it.
+    The parent's entry stays in the child: freeing it would disturb sockets that the parent uses.
     """
 
     def __init__(self) -> None:

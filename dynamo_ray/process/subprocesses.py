@@ -25,7 +25,7 @@ _CHILD = (
 def call(
     module: str, function: str, arguments: list[str], limit_s: float
 ) -> subprocess.CompletedProcess[bytes]:
-    """Call a function in a subprocess. Raises TimeoutError after `limit_s`, or another OSError."""
+    """Call a function in a subprocess. May raise OSError, such as TimeoutError after `limit_s`."""
     paths = json.dumps(list(map(str, sys.path)))
     return run([_python(), "-c", _CHILD.format(module, function), paths, *arguments], limit_s)
 

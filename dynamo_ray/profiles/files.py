@@ -127,14 +127,12 @@ def forget(name: str) -> None:
 
 
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
-    """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
-
-    The result includes `started_here` only if the cluster `name` must shut that Ray cluster down.
-    """
+    """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown."""
     for profile in sorted(load_all(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)
         is_same = ray_address and ray.get("address") == ray_address
         if is_same and Path(ray.get("temp_dir", "")).exists():
+            # Only the cluster that is responsible for Ray may shut it down.
             if profile.name != name:
                 ray.pop("started_here", None)
             return ray

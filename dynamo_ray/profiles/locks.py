@@ -35,9 +35,9 @@ class StartStopLock(NamedTuple):
 def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
     """Hold the lock that prevents concurrent startups of the cluster `name`.
 
-    `what` identifies the lock: it is the cluster's name or its data directory. If another process
-    holds the lock, block if `wait` is True, or else raise ClusterExistsError. Raises
-    DataDirectoryError if the lock file cannot be created.
+    `what` is the thing to lock: the cluster's name or its data directory.
+    Raises ClusterExistsError if another process holds the lock; with `wait`, blocks instead.
+    Raises DataDirectoryError if the lock file cannot be created.
     """
     path = _lock_path(what)
     try:

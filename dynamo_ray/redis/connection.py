@@ -91,7 +91,7 @@ class RedisConnection(asyncio.Protocol):
         self._release()
 
     def leave(self, finishes_input: bool) -> None:
-        """Close once running commands are answered. With `finishes_input`, run queued ones too."""
+        """Close after answering the running commands, and the queued ones if `finishes_input`."""
         self._is_leaving, self._drops_input = True, not finishes_input
         self.advance()
 

@@ -78,7 +78,7 @@ class Pipeline:
     def next_command(self) -> Words | None:
         """Parse the Redis client's next command. Return None if the input is incomplete or invalid.
 
-        An empty list means that there is no command yet, and the caller should call again.
+        Each call parses a limited amount, and returns [] if the caller should call again.
         """
         words, self._next = self._next, None
         if words is None and self.problem is None:
@@ -105,10 +105,10 @@ class Pipeline:
             self._output.send(self._affordable(outcome) if type(outcome) is list else outcome)
 
     def begin_quick_write(self, data: bytes) -> bool:
-        """Start `data` on a fast path and return True if it is one simple write, like SET or INCR.
+        """Try to start the client's input `data` on a fast path. Return whether it was started.
 
-        The fast path skips the full parser, the session's checks and the batching of pipelined
-        commands. So the connection must be idle, logged in and outside a transaction.
+        Only a single simple write, such as SET or INCR, qualifies. The connection must be idle,
+        logged in and outside a transaction, because this path skips batching and session checks.
         """
         if self._fails_until:
             return False

@@ -95,10 +95,10 @@ class Store:
     async def pages(
         self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
     ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
-        """Yield sorted pages of the keys after `after` that begin with `prefix`.
+        """List the keys that begin with `prefix` and are greater than `after`, in sorted pages.
 
-        Each comes with the key after which the next page begins, or None for the last page. Pages
-        may be empty, and leave out the keys that hold dynamo_ray's internal data.
+        Yields (keys, cursor). Pass the cursor as `after` to resume; it is None on the last page.
+        Keys that hold dynamo_ray's internal data are left out. A page may be empty.
         """
         size = min(first_size, PAGE_KEYS)
         while True:

@@ -48,10 +48,10 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return (saved column types of the rows under `prefix`, prefixes of the datasets found).
+    """Return the merged column types and the prefixes of the datasets with rows under `prefix`.
 
-    A dataset that was written with a longer or shorter prefix can also have rows under `prefix`.
-    Its types are included only if it has all the columns named in `key`.
+    A dataset that was written with a longer or shorter prefix can also have such rows.
+    It is included only if it has all the columns named in `key`.
     """
     own = COLUMNS_PREFIX + prefix
 

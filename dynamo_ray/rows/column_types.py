@@ -123,8 +123,8 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    If rows are JSON (`is_json`), a type conflict raises WrongTypeError, unless JSON can represent
-    both types without a schema.
+    A column whose two types conflict gets the type OBJECT. For JSON rows (`is_json`), both types
+    must then be readable without a schema, or WrongTypeError is raised.
     """
     both = dict(old)
     for name, kind in new.items():

@@ -1,6 +1,6 @@
 """Converts dates, times and durations between text and Arrow's integer representation.
 
-A number outside of Python's years 1 to 9999 raises OverflowError or ValueError.
+Converting a date outside the years 1 to 9999 raises OverflowError or ValueError.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def _offset_ns(local: datetime, zone: tzinfo) -> int:
 
 
 def parsed(text: str, kind: type) -> tuple[datetime | time | timedelta, int]:
-    """Parse `text` as a datetime, time or timedelta. Return (value, sub-microsecond rest in ns)."""
+    """Parse `text` as the type `kind`. Return the value and the leftover nanoseconds (0 to 999)."""
     rest_ns = 0
     if beyond := re.search(r"(?<=[.,]\d{6})\d+", text):
         if len(beyond[0]) > 3:

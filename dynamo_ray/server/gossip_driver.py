@@ -188,7 +188,7 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Decode a gossiped view, omitting entries that the `known` views have. None if malformed."""
+    """Return a view of the gossiped `rows` that no `known` view has, or None if malformed."""
     try:
         for view in known:
             rows = unknown_rows(view, rows)

@@ -74,7 +74,7 @@ class Records(Protocol):
 
 
 class Columns(NamedTuple):
-    """A batch of stored records, as one sequence per field. `hints` may be empty if none exist."""
+    """A batch of records, stored by column. `hints` may be empty if no record has a hint."""
 
     partitions: Sequence[int]
     keys: Sequence[bytes]
@@ -146,7 +146,7 @@ def decode_columns(message: bytes) -> Columns:
 
 
 def decode_payload(payload: bytes | None, partitions: int) -> Columns | None:
-    """Decode a log frame's records. Return None if they are damaged or of an unknown partition."""
+    """Decode a log frame's records. Return None if any is corrupt or has an invalid partition."""
     try:
         columns = decode_columns(payload or b"")
     except MalformedBatchError:

@@ -71,7 +71,7 @@ def segment_header(owner: StoreId, number: int, first: int) -> bytes:
 def first_position(header: bytes, owner: StoreId, number: int) -> int | None:
     """Return the sequence number of a log segment's first frame, read from the segment's header.
 
-    Returns None if the header is corrupt, or is not that of segment `number` of the node `owner`.
+    Returns None if the header is corrupt, or belongs to a different segment or node.
     """
     fields = _parse_header(header)
     if fields is None:

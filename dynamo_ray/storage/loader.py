@@ -118,9 +118,9 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Report the remaining overwritten key states to the `on_replaced` callback.
+        """Pass each key's last state from `scan_covered` to `on_replaced`, if it is now outdated.
 
-        Call this once, after replaying the log. The node needs them to recognise retried puts.
+        Call this once, after replaying the log. The node uses these states to detect retried puts.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -5,11 +5,11 @@ UNSYNCED  An fsync of the log failed, so data may be in the page cache but not o
           assumes that they may lack acknowledged writes (rule proven-copies).
 ENDED     The node was killed, and its watchdog process then synced the log. Without this file, a
           node that restarts after a reboot or on another machine has to doubt all its partitions.
-          It holds the incarnation and the log's length, and is valid while both are unchanged.
+          The file is valid only while the incarnation and log length that it records are current.
 VOTED     The node may have cast Paxos votes. The file is created before the first vote, in the
           data directory and in `exact/`. A node that finds either copy but no registers has lost
           votes. It must not act as a new node, or it could contradict its Paxos promises.
-EARLIER   The node must write nothing that releases before 0.3 cannot read. The file is deleted
+EARLIER   The node must keep its data readable by releases before 0.3. The file is deleted
           once all nodes run release 0.3 or later.
 """
 
@@ -65,11 +65,11 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record in the file ENDED that an exited node's log was fsynced, so a restart can trust it.
 
-    `synced` is the result of `sync_log`. Does nothing if the log still belongs to the node's
-    previous run, whose incarnation id is `earlier` (hex). The caller must lock the directory.
+    `synced` is the result of `sync_log`. `earlier` is the incarnation id, in hex, of the run before
+    the one that exited. The caller must lock the directory.
     """
-    # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
-    # belongs to the earlier incarnation, because it may have been torn before this run.
+    # The sync proves nothing if the log or the incarnation has changed since. A log that is still
+    # at the `earlier` incarnation is not marked either, as it may have been torn before this run.
     if synced and synced == _log_end(disk) and synced["incarnation"] != earlier:
         write_checksummed(disk, ENDED, synced)
 

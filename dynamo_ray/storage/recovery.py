@@ -195,8 +195,7 @@ class Replay:
     ) -> None:
         """Replay the frames of one log segment.
 
-        `first` and `stop` are the sequence numbers at which this segment and the next one begin, if
-        known. Frames numbered `stop` or higher were left by a failed write, and are ignored.
+        The segment covers the sequence numbers in `range(first, stop)`. An unknown bound is None.
         """
         path, frames = segment_path(number), 0
         self.ends_closed = False
@@ -219,6 +218,7 @@ class Replay:
             if isinstance(piece, Frame):
                 at = piece.end
                 frames += 1
+                # Frames numbered `stop` or higher were left by a failed write.
                 if stop is None or piece.position < stop:
                     last_seen = max(last_seen, piece.position)
                     self._apply_frame(piece, content, number)

@@ -125,8 +125,8 @@ class Store:
     ) -> Recovery:
         """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
-        Call this once, right after `open`. The optional callbacks receive each overwritten state
-        (`on_replaced`), follow the progress (`on_progress`), and validate records (`validator`).
+        Call this once, right after `open`. `on_replaced` is called with each key state that a later
+        write overwrote. `validator` replaces the default check of each record.
         """
         assert self._log is None
         identity, boot_id = self.identity, self._options.boot_id
@@ -250,7 +250,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Lend the log to the C fast path. Return the log's state, or None if C may not append."""
+        """Lend the log to the C fast path for appending, or return None if it cannot be lent."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 
@@ -300,8 +300,8 @@ class Store:
     def release_log(self) -> int:
         """Free disk space by deleting every log segment whose records are in the last snapshot.
 
-        Returns the number deleted. Must not run during an append. The segments hold the put ids
-        that let a restarted node detect retries, so the caller must save those with `save_puts`.
+        Returns the number deleted. Must not run during an append. The caller must save the
+        segments' put ids with `save_puts`, so that the node still detects retries after a restart.
         """
         self._update_covered()
         with self._sync_guard():

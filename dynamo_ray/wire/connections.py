@@ -29,7 +29,7 @@ Handler = Callable[["Connection", int, int, list[Any]], None]
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If it defines `bind`, the event loop can also pass it messages in C, without running Python.
+    An interceptor may define a `bind` method to get messages directly from the event loop's C code.
     """
 
     in_order: bool

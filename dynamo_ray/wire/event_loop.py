@@ -29,7 +29,7 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a new InlineLoop, which serves requests in C, if possible; otherwise a uvloop loop."""
+    """Return a new event loop: an InlineLoop where it is supported, and a uvloop loop elsewhere."""
     # gevent and eventlet replace the selector and the sockets on which the InlineLoop is built.
     return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
@@ -128,7 +128,7 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
         """Wait for I/O, and let application threads use the event loop's sockets in the meantime.
 
-        Returns the time left to wait: 0, or all of `timeout` if the sockets could not be shared.
+        Returns the time left to wait, normally 0. If no socket is lent, returns `timeout` at once.
         """
         try:
             take_back = on_wait()

@@ -1,7 +1,7 @@
 """Batches outgoing messages, so that a connection sends many of them in a single socket write.
 
-Messages that are sent while incoming data is being handled are written once that data has been
-handled. Other messages are written in the next event loop iteration. No message waits for a timer.
+Messages queued while handling a socket read are written as soon as that handling ends. Other
+messages are written in the next event loop iteration. No message waits for a timer.
 """
 
 from __future__ import annotations

@@ -71,9 +71,9 @@ class FrameReader:
     ) -> list[Message]:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
-        Raises FrameError on invalid data. The callback `take` may consume a message before it is
-        decoded, by returning True. If it returns False for any message but a ping, and `in_order`
-        is set, the rest of the chunk is decoded without calling `take`.
+        `take` is offered messages before they are decoded, and returns True to consume one.
+        `in_order` keeps `take` from handling a message ahead of an earlier one that it declined.
+        Raises FrameError on invalid data.
         """
         if self._fault:
             raise self._fault
@@ -104,7 +104,7 @@ class FrameReader:
                 )
             if take is None or has_declined or not take(payload):
                 messages.append(message := self._decode(payload))
-                # A declined ping does not count, because its order does not matter.
+                # Later messages may overtake a ping, because its order does not matter.
                 has_declined = has_declined or (in_order and message[1] != PING)
             start = end
         if start < size:

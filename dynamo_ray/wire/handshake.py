@@ -74,7 +74,7 @@ class ClientInfo:
 class EncryptionInfo:
     """The encryption method for connecting to a member, and the CA certificate to trust, if any.
 
-    `is_fixed` is True if the user configured the method, so that servers cannot override it.
+    `is_fixed` is True if the user configured the method. A server cannot override a fixed method.
     """
 
     how: str

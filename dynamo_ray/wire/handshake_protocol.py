@@ -159,9 +159,9 @@ async def connect(
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
-    `handler` receives the member's requests. A nonzero `patience_s` is a separate timeout for the
-    handshake. Raises UnreachableError if the member does not answer in time, and RefusedError if
-    either side rejects the other.
+    `handler` receives the member's requests. The timeout is `options.connect_s`. If `patience_s` is
+    set, the handshake gets its own timeout of that length. Raises UnreachableError on a timeout,
+    and RefusedError if either side rejects the other.
     """
     return await _Attempt((host, port), credentials, handler, options, patience_s).connection()
 

@@ -76,7 +76,7 @@ class LendableConnection(QueuedConnection):
     def suspend(self, give_back: GiveBack) -> None:
         """Stop the event loop from reading the socket, so that application threads can use it.
 
-        `give_back` is the callback with which `reclaim` later takes the socket from the threads.
+        `reclaim` later calls `give_back` to make the threads release the socket.
         """
         self._give_back = give_back
         self._transport.pause_reading()

@@ -37,10 +37,7 @@ def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) ->
 
 @lru_cache(maxsize=1)
 def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
-    """Return whether Ray's nodes can import this dynamo-ray release without the job's runtime_env.
-
-    `fields` names the parts of the runtime_env to leave out.
-    """
+    """Return whether the Ray nodes can import this release without these runtime_env `fields`."""
 
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:

@@ -133,15 +133,13 @@ def reachable(address: str) -> str:
 
 
 def keep_token_private(make: bool = False) -> None:
-    """Make Ray's token file ~/.ray/auth_token readable only by its owner.
-
-    If `make` is True, a missing file is created now, since Ray would make it world-readable.
-    """
+    """Make ~/.ray/auth_token readable only by its owner. With `make`, create it if missing."""
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
     path = Path.home() / ".ray" / "auth_token"
     with suppress(OSError):  # a read-only home directory, or another user's file
         if make and os.environ.get("RAY_AUTH_MODE", "token").lower() == "token":
+            # If Ray created the file, it would be world-readable.
             write_private(path, secrets.token_hex(32), overwrite=False)
         if path.stat().st_mode & 0o077:
             path.chmod(0o600)

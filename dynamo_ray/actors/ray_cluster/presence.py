@@ -45,7 +45,7 @@ class Presence:
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
         """Return (reachable machines by name, draining machines' names, unmounted disks' names).
 
-        `is_in_doubt(name)` says whether a machine may be down. If so, a connection to it is tried.
+        `is_in_doubt(name)` tells which machines may be down. Those are tested with a connection.
         """
         alive = _alive()
         draining = {*draining_nodes()}
@@ -102,7 +102,7 @@ class Presence:
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines that could host a new storage node. Changes nothing on their disks.
 
-    Skips machines that are still expected to mount the disk of one of the nodes in `staying`.
+    A machine is left out if it should hold a `staying` node's disk but has not mounted it yet.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:

@@ -161,9 +161,9 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Return a Call on which a thread of the client `user` can wait for an asyncio `future`.
+        """Wrap `future` in a Call, so that a thread of the client `user` can wait for it.
 
-        Runs in the event loop. With `resume`, the Call's result is `await resume(future)` instead.
+        Must be called in the event loop. If `resume` is given, the Call awaits `resume(future)`.
         """
 
         async def result() -> Any:

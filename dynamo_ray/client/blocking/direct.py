@@ -123,8 +123,8 @@ class DirectCalls:
     ) -> Written | None:
         """Send a put or delete (`row`) from this thread. Return its result, or None if not sent.
 
-        If the background event loop has to finish the write, it awaits `resume(future)`, where
-        `future` is the pending write. `resume` must return the key's new causal context.
+        `resume` is an async callback, used only if the background loop takes over the write. It
+        receives the write's future, and must return the key's new causal context.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))

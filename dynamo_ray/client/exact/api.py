@@ -90,14 +90,13 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         return found if self._coding is BYTES else self._coding.result(key, found)
 
     async def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound[V]:
-        """Wait until the key has changed since it had the version `after`, and return its state.
+        """Wait until the key has changed from version `after`, and return its latest state.
 
-        That is the case once the key has a higher version, or has been deleted or has expired. With
-        `after=0`, wait until the key has a value. The result is the latest state, as from `get`, so
-        states in between may be skipped.
+        A higher version, a deletion and an expiry all count as changes. With `after=0`, wait until
+        the key has a value. The result is the same as from `get`, so earlier changes may be missed.
 
-        Without `timeout_s`, the wait has no limit and outlasts failures of the cluster. Otherwise
-        raises OperationTimeoutError if the key has not changed in time, or UnavailableError or
+        By default, the wait has no limit and outlasts failures of the cluster. After `timeout_s`,
+        raises OperationTimeoutError if the key has not changed, or UnavailableError or
         OverloadedError if it could not be read. Raises ClosedError if the client is closed.
         """
         encoded, version = key_bytes(key), version_of("after", after)

@@ -36,7 +36,7 @@ class _BaseLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is held. Sends no request, and turns False before the lease expires."""
+        """Whether the lock is held, checked locally. Becomes False before the lease can expire."""
         return self._driver.is_held
 
     @property

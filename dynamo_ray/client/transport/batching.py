@@ -39,7 +39,7 @@ class BatchOptions(NamedTuple):
     def overridden(
         self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
     ) -> BatchOptions:
-        """Return these options with the given values replaced. `name` is "r" or "w", for errors."""
+        """Return these options with overrides applied. `name` ("r" or "w") appears in errors."""
         if quorum is None and strict is None and timeout_s is None:
             return self
         request = RequestOptions(

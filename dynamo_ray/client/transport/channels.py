@@ -195,9 +195,9 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the longest recent ping time to the zone of `channel`. Used to fail over sooner.
+        """Return the longest recent ping time to the zone of `channel`, for timing a failover.
 
-        Returns infinity if the time is unknown, or if a different coordinator is unhealthy.
+        Returns infinity (no early failover) if the time is unknown or another channel is unhealthy.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
@@ -219,9 +219,9 @@ class Channels:
         return self._open.get(table[partition_of(key, len(table))]) if table else None
 
     def first_for(self, key: bytes) -> Channel | None:
-        """Return a channel to a healthy coordinator, ideally on a machine storing `key`, or None.
+        """Return a channel to a healthy coordinator, preferably on a machine that stores `key`.
 
-        Always returns None if the client currently chooses coordinators by load, not by key.
+        Returns None if none is found, or if the client is not currently routing requests by key.
         """
         best = self.for_key(key)
         if best is not None and (best in self._unhealthy or not best.connected):

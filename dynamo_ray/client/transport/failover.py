@@ -59,7 +59,7 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return how long a reply may take before the client pings. The ping has the same time-out."""
+    """Return how long to wait for a reply before sending a ping, and then for the ping's reply."""
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
@@ -119,11 +119,11 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
 async def ask_preferred(
     pool: Pool, subject: bytes, request: Any, left_s: float, too_old: list[Channel]
 ) -> tuple[Any, bool]:
-    """Send a request to a coordinator, chosen so that the same `subject` gets the same one.
+    """Send a request to the coordinator that rendezvous hashing picks for `subject`.
 
-    The choice is by rendezvous hash, prefers healthy coordinators, and skips those in `too_old`. A
-    coordinator is added to that list if it does not know the message type. Returns (reply or None,
-    whether the request may have run).
+    Returns (reply or None, whether the request may have run). Healthy coordinators are preferred.
+    `too_old` lists the coordinators to skip because they do not know this message type. The call
+    may append to that list.
     """
     channels = pool.channels
     pool.ordered()  # lets coordinators that have recovered count as healthy again

@@ -143,9 +143,9 @@ class FlowControl:
         return max(timeout_s, MAX_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
     def overall_s(self, timeout_s: float) -> float | None:
-        """Return the overall time limit of a multi-step call such as `update`, or None.
+        """Return the overall time limit of a multi-step call such as `update`.
 
-        That is `timeout_s` if the user set it. The default time-out limits each step instead.
+        Returns None if `timeout_s` is the default time-out, which limits each step separately.
         """
         return None if self._is_default(timeout_s) else timeout_s
 

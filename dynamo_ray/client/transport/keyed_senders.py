@@ -1,7 +1,7 @@
 """A client's fast path for sending each operation to a coordinator on a machine that has its key.
 
-With operations spread over many coordinators, batches would be too small to pay off. So the C
-extension pipelines single operations. They are batched once a coordinator's pipeline fills up.
+The C extension pipelines operations one by one, because batches split over many coordinators would
+be too small to pay off. Operations are batched only once a coordinator's pipeline is full.
 """
 
 from __future__ import annotations
@@ -63,10 +63,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the C sender whose socket should next be lent to blocking threads, or None.
-
-        This is the sender that the last unsuccessful call of `lent_for` was looking for.
-        """
+        """Return the C sender that `lent_for` last failed to provide, or None if it is unusable."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

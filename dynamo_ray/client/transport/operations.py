@@ -1,7 +1,7 @@
 """Build requests for client operations, and convert the replies into results.
 
-The result of a put is its new context, and that of a failed operation is a DynamoError. The result
-of a single get is a tuple from which the client builds a `Found`.
+A put's result is its new context. A single get's result is a tuple, from which the client builds a
+`Found`. A failed operation's result is a DynamoError.
 """
 
 from __future__ import annotations

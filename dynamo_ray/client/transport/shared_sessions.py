@@ -60,9 +60,10 @@ _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
 
 
 def share_session(shared: SharedSession) -> SharedSession:
-    """Return the event loop's existing session with the same cluster as `shared`, a new session.
+    """Return the session that a client should use, given its newly opened session `shared`.
 
-    If there is none, register `shared` for later clients to reuse, and return it.
+    Prefers the event loop's existing session with the cluster. Otherwise registers `shared` for
+    later clients to reuse, and returns it.
     """
     key = _key(shared)
     known = _sessions.get(key)

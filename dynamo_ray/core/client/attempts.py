@@ -3,9 +3,9 @@
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
 is tried in parallel. Resending a put is safe, because nodes recognise its put id.
 
-Nodes record the id of a put that is flagged as a retry. So if the unflagged first attempt
-succeeds after a retry was sent, the client sends the put once more, with the flag. Otherwise the
-delayed retry could show up as a new write (rule one-event in docs/internals/invariants.md).
+A put's first attempt may succeed while a retry is still in flight. The client then sends the put
+once more, flagged as a retry, which makes the nodes record its id. Without that record, the delayed
+retry could show up as a new write (rule one-event in docs/internals/invariants.md).
 
 Retries are limited, so that they do not multiply the load during an outage:
 

@@ -14,13 +14,14 @@ R = TypeVar("R")
 class BatchPolicy(NamedTuple):
     """The rules for how long to hold back queued operations, so that they form larger batches.
 
-    Sending pauses while `max_in_flight` requests are in flight, or `max_fresh` recent ones. A
-    request is recent for `fresh_s` seconds, so a hung node delays other keys only that long.
+    After a reply to k operations, the queue waits for k new ones, as callers often send more.
 
-    After a reply to k operations, the queue waits for k new ones, as callers often send again at
-    once. `gathered` is the range of batch sizes worth waiting for, and the wait ends at the
-    largest. It is also limited to `max_gather_s`, and to the fraction `gather_share` of the last
-    request's duration.
+    max_in_flight  sending pauses while this many requests are in flight
+    max_fresh      sending also pauses while this many recent requests are in flight
+    fresh_s        how long a request is recent; a hung node delays other keys only this long
+    gathered       the batch sizes worth waiting for; a batch of the largest size does not wait
+    gather_share   the longest wait after a reply, as a fraction of that request's duration
+    max_gather_s   the longest wait after a reply, in seconds
     """
 
     max_in_flight: float = math.inf
@@ -57,7 +58,7 @@ class BatchQueue(Generic[R]):
         return self._gather_until if len(self.rows) < self._expected_rows else 0.0
 
     def take(self, max_rows: int, max_size: float = math.inf) -> list[R]:
-        """Remove and return the oldest operations that fit into one request: at least one."""
+        """Dequeue the operations for one request. The first is taken even if over `max_size`."""
         count = min(max_rows, len(self.rows))
         if self._size_of is None:
             return [self.rows.popleft() for _ in range(count)]

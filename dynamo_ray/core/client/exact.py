@@ -67,9 +67,8 @@ class ExactClient:
     """Builds requests for linearizable writes, with timestamped ids that identify retries.
 
     By default, the timestamps follow the cluster's time, as reported in replies. With
-    `keeps_own_time` they follow the local clock, unless `begin` is given `is_corrected`. Servers
-    set `keeps_own_time`, because the timestamps determine when values and tombstones expire, and a
-    client with a wrong clock can skew the cluster's time.
+    `keeps_own_time` they follow the local clock. Servers use that option because a client with a
+    wrong clock can skew the cluster's time, which would change when values and tombstones expire.
 
     Replicas remember the ids to detect duplicates. With `reports_ended`, requests tell them which
     ids to forget. Otherwise each id is kept until it expires, which suits rarely rewritten keys.
@@ -101,7 +100,7 @@ class ExactClient:
     def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
         """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent.
 
-        If `is_corrected`, the ids always carry the cluster's time rather than the local clock's.
+        With `is_corrected`, the ids carry the cluster's time even if `keeps_own_time` is set.
         """
         return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
 

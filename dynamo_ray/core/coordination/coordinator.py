@@ -93,8 +93,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Schedule read repairs and update staleness metrics for gets that C code has served.
 
-        `keys` lists the (key, size in bytes) to repair, `missed_ms` the ages of writes that gets
-        missed.
+        `keys` lists the (key, size in bytes) to repair.
+        `missed_ms` holds the age of each write that a read failed to return.
         """
         for key, size in keys:
             self.delayed_repairs.add(key, size)

@@ -43,7 +43,7 @@ class DelayedRepairs:
         self._new[key] = max(size, self._new.get(key, 0))
 
     def filter(self, repair: Merge, read_at_ms: int) -> Merge | None:
-        """Postpone read repair of just-written keys. Return the rest of `repair`, or None."""
+        """Postpone read repair of just-written keys. Return the repair to send now, if any."""
         rows = []
         for row, (key, state) in enumerate(zip(repair.keys, repair.states, strict=True)):
             if _may_be_in_flight(state, read_at_ms):

@@ -135,7 +135,7 @@ class FairQueue:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's cost in bytes: its size (`weight`) plus that of `reads` values."""
+        """Return a request's size `weight` plus the estimated bytes of the values it will read."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:

@@ -2,7 +2,8 @@
 
 An owner counts towards R only if it cannot have lost writes. If fewer than R count, a strict get
 fails. A sloppy get then reads from fallback replicas too, and flags the values as possibly stale
-("degraded"). It returns an error for a key not found, which may exist elsewhere (Dynamo §4.5, §5).
+("degraded"). In a degraded read, a missing key is an error, because it may exist on another node.
+See Dynamo §4.5 and §5.
 """
 
 from __future__ import annotations

@@ -35,11 +35,10 @@ class MintedKeys:
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
         """Record the versions that a node created for a batch of puts. `w` is the write quorum.
 
-        If the puts are retries or `may_repeat` is set, their vector clocks get a tag that
-        identifies duplicates. Returns True if the node's own copies still lack that tag.
+        `may_repeat` means that another node may also have applied the puts.
+        Returns True if the versions were changed here, so that the node's own copies are outdated.
         """
-        # A put that may be minted twice gets a mark in its state's clock, which the minting node's
-        # copy may lack.
+        # A put that may be minted twice gets a mark in its vector clock, to identify duplicates.
         states, self._contexts = minted.states, minted.clocks
         if may_repeat or self._mint.again:
             dots = _marks(self._mint)

@@ -87,7 +87,8 @@ class Operation(KeyGroup):
     ) -> list[Part] | None:
         """Readdress the refused request `call` to its keys' owners in the new `ring`.
 
-        Return one message per new owner, or None if no retry is possible (e.g. one seems down).
+        Returns one message per new owner. Returns None if no retry is possible, for example because
+        a new owner is suspected to be down.
         """
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):

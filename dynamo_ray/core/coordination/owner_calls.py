@@ -203,7 +203,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's cost in bytes: its size (`weight`) plus `reads` returned values."""
+        """Return a request's size `weight` plus the estimated bytes of the values it will read."""
         return self._fairness.weight(client, weight, reads)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:

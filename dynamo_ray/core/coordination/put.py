@@ -5,7 +5,7 @@ overloaded, a stand-in (fallback replica) gets its copy (Dynamo §4.5, §4.6); i
 owner is retried until the deadline. A *strict* put counts only owners towards W, and tries owners
 that are suspected to be down only if the others are too few.
 
-A put that any node may have applied never fails: at worst it is "unknown" (rule known-outcomes).
+If an unsuccessful put may have been applied, it is reported as "unknown" (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Put:
     def on_split(self, node: bytes) -> bool:
         """Handle `node`'s reply that the batch's keys no longer have the same preference list.
 
-        Return True if the caller may split the batch now: no other node is still applying the puts.
+        Returns True if no other node is still applying the puts. Only then may the batch be split.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -208,7 +208,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the nodes that could acknowledge the put. Fallback replicas count only up to W."""
+        """Count the healthy owners, plus the fallback replicas a sloppy put can use to reach W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners

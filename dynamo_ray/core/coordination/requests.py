@@ -96,10 +96,10 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return new batches that retry the puts that a node refused, preferably at another node.
+        """Return new batches that retry the refused puts of `group`, preferably at another node.
 
-        `outcome` has the result of each put in the batch `group`, and `slow` holds nodes to try
-        last. Returns [] unless some puts, but not all, were refused.
+        The other puts' results are recorded as final. Nodes in `slow` are tried last.
+        If all of the puts were refused, or none, does nothing and returns [].
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

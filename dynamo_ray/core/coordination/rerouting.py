@@ -1,8 +1,8 @@
 """Redirects a put's or get's messages if the ring has changed since the operation started.
 
 A message for the previous owner of a slot (one replica of a partition) goes to the current owner,
-whose reply counts instead. That is safe, because a slot changes owner only after the target has all
-of the source's writes. See the rule synced-transfer in docs/internals/invariants.md.
+whose reply counts instead. That is safe, because a node takes over a slot only once it has all of
+the previous owner's writes. See the rule synced-transfer in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

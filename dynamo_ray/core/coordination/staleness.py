@@ -144,7 +144,8 @@ class Probes:
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
         """Record the timings of one test write and one test read, to estimate staleness.
 
-        `copies` has the write to each replica, the original first, and `reads` the read from each.
+        `copies` (the writes) and `reads` each hold one call per replica. `copies[0]` must be the
+        write that created the version.
         """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}

@@ -178,10 +178,8 @@ class Acceptor:
         return meta
 
     def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
-        """Restore a partition's Paxos promises, which are lost in a restart or a transfer.
-
-        Only their upper bound, `meta.reserved`, is logged, so that ballot is promised for all keys.
-        """
+        """Restore a partition's Paxos promises after a restart or a transfer."""
+        # Only an upper bound of the promises was logged, so promise that ballot for all keys.
         self.least_promised[partition] = max(
             meta.reserved, self.least_promised.get(partition, NO_BALLOT)
         )
@@ -260,7 +258,10 @@ class Acceptor:
     def on_fetch(
         self, to: ReplyTo, message: FetchExact, now_ms: int, max_bytes: int
     ) -> list[Reply]:
-        """Answer a quorum read once its values are fsynced. Omit values past about `max_bytes`."""
+        """Answer a quorum read once its values are fsynced.
+
+        When the reply has grown beyond `max_bytes`, the remaining values are omitted.
+        """
         read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
             read_reply, age_ms = None, 0
@@ -324,7 +325,7 @@ class Acceptor:
         return first is not None and first[2]
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """Advance the estimated start of a key's TTL to `seen_ms`. A known start is not changed."""
+        """If the start time of a key's TTL is only an estimate, raise it to at least `seen_ms`."""
         since, estimated_ms, is_estimate = self.timers.ttl_start(place) or (b"", 0, False)
         if is_estimate:
             self.timers.start_ttl(place, (since, max(estimated_ms, seen_ms), True))

@@ -76,8 +76,8 @@ class BulkRules:
     ) -> list[Proposal]:
         """Build Paxos proposals for those writes of a batch that can skip the prepare phase.
 
-        `rows` selects writes from `message`, at most one per key. A proposal takes the ballot that
-        a majority promised in advance, if any, or else a new one promised by the local `acceptor`.
+        `rows` selects writes from `message`, at most one per key. If a majority has not promised
+        a key's ballot in advance, the local `acceptor` promises a new one.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:
@@ -121,11 +121,9 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """True if `content` is safe for a new key that may have been garbage-collected before.
-
-    It must have a higher version than all collected keys, and reject retries of writes to them.
-    """
+    """True if a new key's `content` is safe even if the key was once garbage-collected."""
     new = decode_content(content)
+    # The key must not reuse a collected key's version, or accept a retry of a write to one.
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
 
 

@@ -177,7 +177,7 @@ def expired(content: Content) -> Content:
 
 
 def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
-    """Return a key's (new content, result) for an operation. Unchanged content is not copied."""
+    """Run `operation` and return (new content, result). Reuses `content` if it is unchanged."""
     if operation.kind == Kind.GET:
         return content, Result(Outcome.DONE, content.shown, content.value)
     if operation.kind == Kind.INSPECT:

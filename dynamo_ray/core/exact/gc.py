@@ -6,7 +6,7 @@
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
 no longer be retried. A value without a TTL is in no index, and costs nothing.
 
-A busy node delays removing a small expired value until both steps fit in one Paxos round. Keys are
+A busy node keeps a small expired value until one Paxos round can remove the key entirely. Keys are
 batched by partition, because each removal also logs the partition's metadata.
 
 The partition's first reachable owner does this work. The others step in later, in case it lacks the
@@ -137,10 +137,7 @@ class GarbageCollector:
         return [*out, Wake(pause_ms)] if has_more else out
 
     def _compact(self, now_ms: int) -> list[Effect]:
-        """Start the compactions that are due.
-
-        A compaction removes tombstones while an owner is down, or updates that owner on its return.
-        """
+        """Start the tombstone compactions (compaction.py) that are due."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
             self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)

@@ -1,8 +1,8 @@
 """The Paxos metadata that a node stores for each of its partitions of linearizable keys.
 
     acceptor_ids  the ids of the partition's acceptors, as far as this node knows them
-    voting_as     the acceptor whose complete state this node has, or b"" if none; identified by
-                  its replica, the version of that replica's ownership, and its acceptor id
+    voting_as     the (replica, ownership version, acceptor id) for which this node has the complete
+                  Paxos state, or b"" if there is none
     watermark     the greatest promised ballot, operation id and version of garbage-collected keys
     reserved      an upper limit for the ballots that the node promised without logging them
     cutoff        a ballot that replaces tombstones: a key missing from this node is treated as
@@ -79,12 +79,12 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return metadata that makes this node the Paxos voter for a replica that it now owns.
+        """Return metadata that lets this node vote in Paxos for `slot`, a replica it now owns.
 
-        `slot`, `generation` and `index` are the replica's id, new ownership version and position in
-        the owner list. Returns `self` if this node lacks the replica's Paxos state.
+        `generation` is the replica's new ownership version. `index` is its place in the owner list.
+        Returns `self` if this node lacks the replica's Paxos state.
         """
-        # The node has them if it had them in the previous generation, or got them in a transfer.
+        # The state is here if the node had it in the previous generation, or got it in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
         before = encode_voting_as(slot, generation - 1, acceptor_id) if generation else b""
         transferred = encode_voting_as(slot, generation, acceptor_id, COMMITTED)

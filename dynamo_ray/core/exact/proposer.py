@@ -238,8 +238,8 @@ class Proposer:
     def take_prepared(self, place: KeyRef, accepted: bytes, ids: bytes) -> bytes:
         """Remove and return a ballot with which a key's next write can skip the prepare phase.
 
-        Returns NO_BALLOT unless a majority promised a ballot in advance, and neither the key's
-        `accepted` ballot nor the partition's acceptor `ids` have changed since that promise.
+        Returns NO_BALLOT if there is no valid advance promise from a majority. A promise becomes
+        invalid when the key's `accepted` ballot or the partition's acceptor `ids` change.
         """
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry

@@ -28,9 +28,9 @@ def swap_registers(
     changed: Keys,
     position: int,
 ) -> Swapped:
-    """Replace the Paxos state of some keys in `maps`, and return their new and old states.
+    """Store the Paxos states `rows` in `maps`. Return (partitions, keys, new states, old states).
 
-    Adds the keys to `changed`, and notes in `pending` that they await the fsync of log `position`.
+    Each key is also added to `changed`, and to `pending` with the log `position` of this write.
     """
     swapped: Swapped = [], [], [], []
     partitions, keys, registers, before = swapped
@@ -87,12 +87,11 @@ class Registers:
         return PersistVotes(self._position, partitions, keys, states)
 
     def remove(self, deletions: list[Row], watermarks: list[Row]) -> PersistVotes:
-        """Delete keys, and store their partitions' new GC watermarks. Return the record to log.
-
-        Requests for other keys need not wait for this fsync: a watermark that is too high is safe.
-        """
+        """Delete keys, and store their partitions' new GC watermarks. Return the record to log."""
         synced = {partition for partition, _, _ in watermarks if partition not in self.pending}
         record = self.put(deletions + watermarks)
+        # Requests for other keys need not wait for the watermark's fsync, because a watermark that
+        # is too high is safe.
         for partition in synced:
             del self.pending[partition]
         return record
@@ -174,8 +173,8 @@ class Registers:
     def on_failed(self, cut_back: bool) -> tuple[list[Reply], list[int]]:
         """Roll back all changes since the last fsync, because the log failed to store them.
 
-        `cut_back` is True if the failed records were truncated from the log. Returns the replies
-        that were waiting for the fsync and are now invalid, and the partitions that were affected.
+        `cut_back` is True if the failed records were truncated from the log.
+        Return (the queued replies, the affected partitions). Those replies are no longer valid.
         """
         touched: dict[int, None] = {}
         self.is_torn = not cut_back

@@ -107,9 +107,9 @@ class Remover:
         """A tombstone may be removed if the key's last write was before this wall time."""
 
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
-        """Return and clear the results of garbage removals since the last call.
+        """Return and clear the results of the removals that have finished since the last call.
 
-        The result is {(partition, kind of garbage): whether every finished removal failed}.
+        Each (partition, kind of garbage) maps to True if all of its removals failed.
         """
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes

@@ -76,12 +76,13 @@ class PendingOperation:
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Finish the operation, and add its `result` to the reply for the client.
 
-        `left_ms` is the value's remaining TTL. Operation ids up to `forgotten` are too old to be
-        checked for duplicates, so the reply tells the client to use later ones.
+        `left_ms` is the value's remaining TTL.
+        `forgotten` is the highest operation id that is too old to be checked for duplicates.
         """
         if self.is_finished:
             return []
         self.is_finished = True
+        # The reply includes this time, so that the client uses later ids from now on.
         (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
         if result.outcome is not None:
             return self.request.on_result(self.row, result, left_ms, clock)

@@ -41,8 +41,7 @@ class VoteTransfer:
     def next(self, token: bytes, is_closed: bool) -> TransferRegisters:
         """Return the next page of Paxos state for the node that takes over this replica.
 
-        `token` is the transfer's id. `is_closed` is True once the source has stopped voting; until
-        then, no page is flagged as the last one.
+        `token` is the transfer's id. `is_closed` says whether this node has stopped voting.
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
@@ -56,6 +55,7 @@ class VoteTransfer:
                 registers.append(register)
                 size += len(key) + len(register or b"")
         is_first, self._is_first = self._is_first, False
+        # While this node still votes, its state can change, so no page can be the last.
         is_last = is_closed and not self._left
         assert not is_last or self._partition in self._acceptor.closed, "voting has stopped"
         # A full disk keeps this node from logging its right to vote, but its votes are complete.

@@ -134,8 +134,8 @@ class Follower:
     ) -> tuple[Journal | None, list[FollowerEffect]]:
         """Decide which nodes to add, drain or replace, given the observed cluster state `seen`.
 
-        Return (journal, effects). The caller must save the journal of decisions, unless it is None,
-        before running the effects. `problems` has the error messages from the last round's effects.
+        `problems` has the error messages from the last round's effects.
+        Return (journal or None, effects). Save the journal before running the effects.
         """
         starting = self.journal.starting
         gone = filter(seen.is_gone, [*seen.members.values(), *starting])
@@ -451,15 +451,13 @@ class _Round:
         self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
-        """Prepare the replacement of node `old`. Return the reason to wait, or "" if ready.
-
-        If `old` has come back, its data is first moved to the new node, because `old` may have the
-        only copy of some writes. The replacement (`ending`) cannot be cancelled, because a former
-        leader among the coordinators may still announce it.
-        """
+        """Prepare the replacement of node `old`. Return the reason to wait, or "" if ready."""
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):
             return checks.objection(seen, old)
+        # `old` has come back. The replacement cannot be cancelled, because a former leader may
+        # still announce it. But `old` may have the only copy of some writes, so it must first move
+        # its data to the new node.
         if seen.is_empty(old):
             text = f"removed {old.name}, which came back and handed its data to its replacement"
             self._update(ending=replace(ending, text=text))

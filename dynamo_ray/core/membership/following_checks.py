@@ -104,13 +104,10 @@ class Observation:
         return self.is_unused(node) and holds_nothing(self.statuses[node.name])
 
     def other_owners(self, node: Member) -> list[Member]:
-        """Return the other owners of the partitions that `node` owns.
-
-        If `node` appears to own nothing, return the owners of all partitions: any of them may have
-        just transferred a partition to `node`.
-        """
+        """Return the nodes that share a partition with `node`, or all owners if it owns none."""
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}
+        # A node that appears to own nothing may have just received a partition from any owner.
         return [one for one in self.owners if one != node and (one.node in found or not found)]
 
 

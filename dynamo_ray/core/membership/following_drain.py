@@ -15,10 +15,10 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Choose a new node for each replica in `slots`, and return {replica's ring index: node}.
+    """Choose a new node for each replica in `slots`, and return {index in `Ring.slots`: node}.
 
-    Partitions with fewer than W live copies are skipped. A chosen node is up, and its machine has
-    no other copy of the partition, even after the pending node replacement (`ending`) completes.
+    Each chosen node is up, and its machine has no other copy of the partition.
+    Partitions with fewer than W live copies are skipped.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}
@@ -30,6 +30,7 @@ def drain_moves(
             continue
         row = range(partition * ring.copies, (partition + 1) * ring.copies)
         nodes = {targets.get(at, ring.slots[at]) for at in row if at != slot}
+        # An owner's pending replacement (`ending`) will also get a copy, so avoid its machine too.
         nodes |= {replacements[one] for one in nodes if replacements.get(one) in seen.members}
         machines = {seen.members[one].machine for one in nodes}
         zones = {seen.members[one].zone for one in nodes}

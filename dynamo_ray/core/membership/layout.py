@@ -68,7 +68,8 @@ class Layout:
     def takers(self, partners: Row) -> int:
         """Return a bitmask of the nodes that may co-own a partition with the nodes `partners`.
 
-        Use the first non-empty set of: nodes in other zones, on other machines, or any other nodes.
+        These are the nodes outside the partners' zones. If there are none, the rule is relaxed,
+        first to nodes on other machines and then to any other nodes.
         """
         found = self._takers.get(partners, 0)
         if not found:

@@ -109,7 +109,7 @@ class View:
         return sorted(found, key=lambda record: record.name)
 
     def includes(self, other: View) -> bool:
-        """True if this view has every entry of `other`. The cost depends only on `other`."""
+        """Return whether this view has every entry of `other`, in O(size of `other`) time."""
         return (
             other.slots.items() <= self.slots.items()
             and other.records.items() <= self.records.items()
@@ -132,7 +132,10 @@ class View:
 
 
 def merge_views(a: View, b: View) -> View:
-    """Merge two views. Returns `a` itself if `b` adds nothing, and shares its unchanged parts."""
+    """Return the merge of two views, which is `a` itself if `b` adds nothing.
+
+    The unchanged parts of `a` are reused, not copied.
+    """
     slots = _greater(a.slots, b.slots)
     removals = _lower(a.removals, b.removals)
     requests = _greater(a.transfer_requests, b.transfer_requests)

@@ -55,10 +55,10 @@ def pool_size(nodes: int) -> int:
 
 
 def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict[str, str]:
-    """Return {coordinator: its machine, or "" for any} for a cluster with these storage nodes.
+    """Return the default coordinators for these storage nodes, as {name: machine}.
 
-    On several machines, each node gets one coordinator on its machine. A one-machine cluster gets
-    two coordinators, or about one per two nodes if it was created with `nodes_per_machine`.
+    A multi-machine cluster gets one coordinator per node, on that node's machine.
+    In a single-machine cluster, each coordinator's machine is "", which means any.
     """
     if len({node.machine for node in nodes}) < 2:
         count = pool_size(len(nodes)) if nodes_per_machine else MIN_POOL
@@ -109,11 +109,8 @@ def find_leave_record(name: str, view: View) -> MemberRecord | None:
 def refutation(
     record: MemberRecord, claim: MemberRecord, wall_ms: int, random_bytes: bytes
 ) -> MemberRecord:
-    """Return a newer copy of a coordinator's `record`, to refute a false `claim` that it left.
-
-    The copy gets an incarnation id, made from `wall_ms` and `random_bytes`, that is greater than
-    the one in `claim`. It therefore wins when views are merged.
-    """
+    """Return a newer copy of a coordinator's `record`, to refute a false `claim` that it left."""
+    # The record with the greater incarnation wins when views are merged.
     return replace(record, incarnation=_next_incarnation(claim.incarnation, wall_ms, random_bytes))
 
 
@@ -129,13 +126,13 @@ def serving(view: View) -> list[MemberRecord]:
 def try_order(outstanding: Sequence[int], turn: int) -> list[int]:
     """Return the indexes of the coordinators in the order in which a client should try them.
 
-    The first is the less loaded of two candidates ("power of two choices"). `outstanding` is this
-    client's pending work at each coordinator. `turn` is a request counter, which selects the two
-    candidates so that all pairs take turns.
+    `outstanding` is the client's pending work at each coordinator. `turn` counts its requests.
     """
     count = len(outstanding)
     if count < 2:
         return list(range(count))
+    # "Power of two choices": the less loaded of two candidates goes first. As `turn` grows, the
+    # candidates cycle through all pairs.
     one = turn % count
     other = (one + 1 + turn // count % (count - 1)) % count
     if outstanding[other] < outstanding[one]:

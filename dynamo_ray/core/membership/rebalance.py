@@ -70,7 +70,10 @@ def _fill(layout: Layout) -> None:
 
 
 def _vacate_crowded(layout: Layout) -> bool:
-    """Unassign one replica of each partition that spans too few zones or machines. True if any."""
+    """Unassign one replica of each partition that spans too few zones or machines.
+
+    Return whether any replica is now unassigned.
+    """
     for row, partitions in list(layout.partitions.items()):
         machines = [layout.paths[node][:2] for node in row]
         crowded = [c for c in layout.copies if not layout.takers(partners_in(row, c)) >> row[c] & 1]
@@ -81,9 +84,9 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Swap a planned replica move for another if that spreads primary replicas more evenly.
+    """Revise the planned move of replica `copy` of `partition`, to balance primary replicas.
 
-    The source node then keeps replica `copy` of `partition`, and gives up another replica instead.
+    If it improves that balance, a different replica moves between the same two nodes instead.
     """
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
@@ -105,11 +108,9 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 
 
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
-    """Return the cost of moving a partition replica from the node `source` to the node `taker`.
-
-    The cost is low if the partition's other owners (`partners`) share many partitions with `taker`
-    and few with `source`. Such moves add few distinct preference lists, so requests batch better.
-    """
+    """Return the cost of moving a partition replica from the node `source` to the node `taker`."""
+    # Requests batch better if there are few distinct preference lists. So a move is cheap if the
+    # other owners (`partners`) share many partitions with `taker` and few with `source`.
     old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
 

@@ -40,23 +40,20 @@ def crowded_by(ring: Ring, old: Member, new: Member) -> int:
 def machine_for_replacement(
     ring: Ring, old: Member, machines: Sequence[Machine], by_cores: bool = False
 ) -> Machine:
-    """Return the best of `machines` for the node that replaces `old`.
-
-    In order of priority, prefer a machine that lets replicas span the most zones and machines, is
-    `old`'s machine, is in `old`'s zone, forces no further replica moves, and has few nodes.
-    """
+    """Return the best of `machines` for the node that replaces `old`."""
     others = [member for member in ring.members if member.node != old.node]
     load = Counter(member.machine for member in others)
 
     def cost(machine: Machine) -> tuple[float, ...]:
         new = replace(old, zone=machine.zone, machine=machine.name)
         spread = possible_spread([*others, new], ring.copies)
+        # The criteria are in order of priority. Spreading the replicas widely matters most.
         return (
             -spread.zones,
             -spread.machines,
             machine.name != old.machine,
             machine.zone != old.zone,
-            crowded_by(ring, old, new) > 0,
+            crowded_by(ring, old, new) > 0,  # crowding would force further replica moves
             load[machine.name] / (machine.cores if by_cores else 1),
         )
 

@@ -26,24 +26,18 @@ FIRST_WITH_TLS = 0, 4
 
 @value
 class MemberState:
-    """The status and software release of one member, as observed before a rolling restart.
-
-    `runs` is the release that the member is running, and `installed` is the release that it would
-    run after a restart. Each is empty if unknown. `problem` is the error, if any, from importing
-    the installed release. `encrypt` is the member's TLS mode. `level` and `installed_level` are the
-    feature levels of the two releases (levels.py), or 0 if unknown.
-    """
+    """The status and software release of one member, as observed before a rolling restart."""
 
     name: str
     role: str
     state: str
-    runs: str
-    installed: str
-    problem: str = ""
+    runs: str  # the release that it is running, or "" if unknown
+    installed: str  # the release that it would run after a restart, or "" if unknown
+    problem: str = ""  # the error, if any, from importing the installed release
     machine: str = ""
-    encrypt: str = ""
-    level: int = 0
-    installed_level: int = 0
+    encrypt: str = ""  # its TLS mode
+    level: int = 0  # the running release's feature level (levels.py), or 0 if unknown
+    installed_level: int = 0  # the installed release's feature level, or 0 if unknown
 
 
 def restart_order(

@@ -1,8 +1,8 @@
 """Orders the fallback nodes that follow a partition's owners in its preference list.
 
-The order is clockwise by id from the first owner, alternating among zones and, within a zone, among
-machines. Moves in other partitions do not change it, and the partitions of a failed node get
-different fallbacks. Nodes are yielded lazily, because a request needs only the first few.
+Nodes are taken clockwise by id, starting at the first owner. Zones take turns, as do the machines
+within a zone. This order spreads a failed node's partitions over different fallbacks. It does not
+change when other partitions move. Nodes are yielded lazily, because a request needs only a few.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class Persist:
     """Effect: append the states of these keys to the log, then call `on_persisted(position)`.
 
     `position` is the sequence number of this append. A state of None removes the key from this
-    node. `hints` names, for each key, the owners for which this node keeps it for hinted handoff.
+    node. `hints[i]` lists the owners that are still to receive `keys[i]` by hinted handoff.
     """
 
     position: int

@@ -47,9 +47,9 @@ def most_common(
 
 
 def agreed_value(read_reply: bytes, age_ms: int) -> AgreedValue | None:
-    """Decode the reply of a majority. If its value expired, return None to fall back to Paxos."""
+    """Decode the reply that a majority of owners gave. Return None if the value has expired."""
     is_present, version, ttl_ms, length = HEAD.unpack_from(read_reply)
     if 0 < ttl_ms <= age_ms:
-        return None
+        return None  # the read falls back to Paxos
     value = read_reply[HEAD.size + length :] if is_present else None
     return AgreedValue(version, value, ttl_ms - age_ms if ttl_ms else 0)

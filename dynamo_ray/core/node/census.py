@@ -1,8 +1,8 @@
 """Counts a node's live keys (neither deleted nor expired) for its status report.
 
-The C hash table keeps a running count of its tombstones, but Python code counts nothing on writes.
-Other dead keys are found by a scan on demand. The scan has a fixed CPU budget, and extrapolates to
-the remaining keys: keys are spread by their hashes, so the scanned partitions are a fair sample.
+Dead keys are counted by a scan on demand. Only the C hash table keeps a running count, and only of
+tombstones. The scan stops at a fixed CPU budget, and extrapolates to the remaining keys. The
+scanned partitions are a fair sample, because keys are spread by their hashes.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def _is_live_content(content: bytes, wall_ms: int) -> bool:
 
 
 def _step(cost: int) -> int:
-    """Return n such that sampling every n-th key fits the CPU BUDGET. `cost` is for all keys."""
+    """Return a sampling interval that cuts the CPU `cost` of a full scan to at most BUDGET."""
     step = max(1, -(-cost // BUDGET))
     while gcd(step, 2 * 3 * 5) > 1:  # deletes often have a period, such as every tenth key
         step += 1

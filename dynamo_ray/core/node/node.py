@@ -308,19 +308,19 @@ class Node:
         return self._appended
 
     def ready_replies(self, done: FastResults) -> bytes:
-        """Return the encoded replies to reads that C code has served, if they may be sent now.
+        """Return the encoded replies to the reads in `done`, a batch that C code has served.
 
-        Return b"" if they must wait for the log, because the batch `done` also has writes or
-        earlier writes are unlogged. The caller must then pass the batch to `on_fast_path`.
+        Return b"" if they must wait for the log. The caller must then call `on_fast_path`.
         """
         self._is_quiet = False
+        # A read may have seen an unlogged write, from this batch or an earlier one.
         return done.reads if done.changes is None and self.may_reply_at_once else b""
 
     def fast_log_record(self, done: FastResults) -> Persist | None:
         """Return the log record for `done`, a batch of requests that C code has applied.
 
-        The caller must append the record at once and call `on_logged`. Return None if there is
-        nothing that can be logged at once; the caller must then pass `done` to `on_fast_path`.
+        The caller must append the record at once, and then call `on_logged`.
+        None means that nothing can be logged now. In that case, call `on_fast_path` instead.
         """
         # If the append fails, the caller must call `on_fast_path` and then `on_append_failed`.
         changes, queue = done.changes, self.replica.queue

@@ -36,10 +36,8 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The position up to which the log must be fsynced before any write counts as durable.
-
-        It is where the last failed append was retried: NEVER before the retry, 0 if none failed.
-        """
+        """The position up to which the log must be fsynced before any write counts as durable."""
+        # The keys of a failed append have no position in the log until the append is retried.
         return NEVER if self._failed_keys else self._retry_position
 
     def on_persist(self, record: Persist) -> None:

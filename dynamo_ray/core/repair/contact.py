@@ -27,12 +27,12 @@ class Contact:
         self.interrupted.update(nodes)
 
     def on_exchanged(self, node: bytes) -> None:
-        """Record gossip with `node`. Hinted handoff to it resumes, unless this node was removed."""
+        """Resume hinted handoff to `node` after gossip with it, if we are still a member."""
         if self._is_member:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Request gossip with reconnected `owners`. Hinted handoff to them is paused until then."""
+        """Request gossip with reconnected `owners`, so that hinted handoff to them can resume."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

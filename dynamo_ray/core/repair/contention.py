@@ -22,8 +22,7 @@ def in_sending_order(slots: Iterable[int]) -> list[int]:
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
     """Return how many senders share the transfer rate limit of node `me`, counting `me` itself.
 
-    Senders are counted on each machine that `me` sends from or to, and the highest count is used. A
-    sender counts as 1 on its own machine, and as 0.5 on another that gets half of its transfers.
+    The limit is per machine, so the count is for the busiest machine that `me` sends from or to.
     Transfers from or to unreachable nodes are ignored.
     """
     ring = placement.ring
@@ -36,6 +35,7 @@ def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[by
         return 1.0
     sources = dict.fromkeys([machines[me], *used_by[me]], 0.0)
     for source, used in used_by.items():
+        # A sender loads its own machine fully, and others by the share of transfers that they get.
         for machine, slots in {**Counter(used), machines[source]: len(used)}.items():
             if machine in sources:
                 sources[machine] += slots / len(used)

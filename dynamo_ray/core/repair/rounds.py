@@ -23,16 +23,12 @@ RETRY_S = 10.0
 
 
 class ComparisonTask(NamedTuple):
-    """A scheduled anti-entropy comparison of `partition` with `node`.
-
-    `leads` is true if this node is the one of the two that starts their periodic comparisons.
-    `demanded` is true if an operator requested the comparison.
-    """
+    """A scheduled anti-entropy comparison of `partition` with the peer `node`."""
 
     partition: int
     node: bytes
-    leads: bool
-    demanded: bool
+    leads: bool  # whether this node, rather than the peer, starts the periodic comparisons
+    demanded: bool  # whether an operator requested this comparison
 
 
 class _Peer:

@@ -51,12 +51,10 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Check whether a merge brought back a clock entry that this node had used and deleted.
-
-        If so, the key's next write starts a new clock entry, to avoid reusing a version id.
-        """
+        """Retire this node's writer id for `key` if a merge brought that id back into the clock."""
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
-        # counter may be outdated.
+        # counter may be outdated. Counting on from it could reuse a version id, so the key's next
+        # write must take a new writer id.
         if not self.prefix or self.prefix not in clock_of(after):
             return
         mine = own_dot(before, self.prefix)

@@ -112,10 +112,10 @@ class Hints:
     def delivery(
         self, owner: bytes, maps: list[dict[bytes, bytes]], max_bytes: int
     ) -> Merge | None:
-        """Return a Merge message that delivers to `owner` the oldest copies that are kept for it.
+        """Return a Merge message with the oldest hinted keys for `owner`, read from `maps`.
 
-        The copies are read from `maps`, and total at most `max_bytes` bytes unless the first alone
-        is larger. Return None if there are none, or if a delivery to `owner` is in progress.
+        Returns None if there is nothing to send, or if a delivery to `owner` is in progress.
+        The states total at most `max_bytes`, except that the first one is always included.
         """
         keys: list[bytes] = []
         partitions: list[int] = []

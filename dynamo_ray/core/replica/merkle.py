@@ -63,7 +63,8 @@ class MerkleTree:
 
 
 def bucket_of(key: bytes) -> int:
-    """Return the Merkle bucket of a key. The hash differs from the one that picks partitions."""
+    """Return the Merkle bucket of a key."""
+    # This hash differs from the one that picks partitions, so that keys spread over all buckets.
     return crc32(key) % BUCKETS
 
 

@@ -42,10 +42,10 @@ class Listed:
 
 @value
 class TooFewOwners:
-    """Effect: listing a partition's linearizable keys failed, as no majority of owners was read.
+    """Effect: report that a partition's keys could not be listed from a majority of its owners.
 
     `incomplete` lists the owners that failed or may have lost data. `is_lost` is True if a majority
-    may have lost data, in which case the partition cannot recover without an operator.
+    may have lost data. Only an operator can then recover the partition.
     """
 
     incomplete: Sequence[bytes]

@@ -148,16 +148,14 @@ class PrefixListing:
         return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
-        """Drop deleted keys from the listing `held`, even if stale replicas still report them.
-
-        A key counts as deleted if `node`'s reply (`page`) lacks it, and `node` has
-        garbage-collected tombstones up to a higher Paxos ballot than the key's.
-        """
+        """Remove from the listing `held` the keys that `node`'s reply (`page`) shows as deleted."""
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
         present = {key for key, summary in rows if summary_from(summary).ballot}
         for key in held.keys() - present:
             cutoff = cutoffs.get(partition_of(key, self._ring.partitions), b"")
+            # The node has garbage-collected its tombstones up to the Paxos ballot `cutoff`. So an
+            # older key that it lacks was deleted, even if a stale replica still reports it.
             if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, key):
                 del held[key]
 

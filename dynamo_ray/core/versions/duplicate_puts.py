@@ -90,10 +90,9 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def shown_puts(clock: Clock) -> set[bytes]:
-    """Return the ids of the puts that `clock` exempts from deduplication.
+    """Return the ids of the retried puts that `clock` exempts from being hidden as duplicates.
 
-    A put that was applied twice has two versions. Once one is overwritten, reads normally hide the
-    other. A put is exempt if hiding its version would leave the key with no visible version.
+    A put is exempt if hiding it would have left the key with no visible version.
     """
     return _puts_with(_SHOWN, clock)
 
@@ -143,10 +142,9 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Prune the records of retried puts from a key's merged state, and return the state.
+    """Return a key's merged `state` with its oldest unused deduplication markers dropped.
 
-    These records are clock entries that let reads hide a put's duplicate. Old ones beyond a limit
-    are dropped. If the records would hide all of the key's versions, the versions are made visible.
+    Also ensures that the markers, which hide duplicates of retried puts, never hide all versions.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

@@ -69,10 +69,10 @@ def dead_since_ms(state: State) -> int:
 
 
 def is_collectable(state: State, limit_ms: int) -> bool:
-    """Return whether `state` has garbage that is old enough to collect.
+    """Return whether `state` has garbage that dates from wall time `limit_ms` or earlier.
 
-    Garbage is a deleted or expired key, or a clock entry of a writer that has no version left. It
-    is old enough if the key was deleted, expired or last changed at or before wall time `limit_ms`.
+    A deleted or expired key is garbage from the time of its deletion or expiry. The clock entry of
+    a writer with no version left is garbage from the time of the key's last change.
     """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms

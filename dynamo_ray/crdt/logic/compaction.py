@@ -19,7 +19,10 @@ SPARE_REPEATS = 256  # repeated entries that are always kept
 
 
 def compact(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
-    """Merge the siblings in `state` into one CRDT value. Put it with the context of `state`."""
+    """Merge the siblings in `state` into one CRDT value.
+
+    The caller must write the result with the causal context of `state`.
+    """
     # The dot of a reservation must stay unseen: its entries may be on their way, or on a node that
     # is down, and a state that had seen their names would remove them. No other dot names an entry,
     # so seeing those is harmless, and it keeps the spans contiguous.
@@ -40,7 +43,7 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
-    """Return the writer ids that a CRDT can forget: all their entries are permanently removed."""
+    """Return the ids of the writers whose entries have all been permanently removed from a CRDT."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
     # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
     # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).

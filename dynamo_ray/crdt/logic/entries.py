@@ -45,20 +45,18 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return the targets whose removal deletes `entry`: the entry, its dict field, or the CRDT."""
+    """Return `entry` and what contains it: its dict field, if any, and the whole CRDT."""
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
 
 
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
-    """Return {id: entry} for the CRDT entries that `edit` removes, searching each sibling.
-
-    This includes entries that another sibling has already removed, or dropped as duplicates. They
-    could reappear otherwise, for example if that sibling has reached fewer than W nodes.
-    """
+    """Return {id: entry} for the CRDT entries that `edit` removes from any of the `siblings`."""
     found: dict[Name, Entry] = {}
     if edit.removes is not None:
+        # Search each sibling, not their merge. An entry that one sibling has removed or
+        # deduplicated can reappear, for example if that sibling reached fewer than W nodes.
         for sibling in siblings:
             found |= sibling.find(edit.removes)
     return found

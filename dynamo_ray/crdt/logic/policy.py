@@ -40,10 +40,11 @@ def is_compaction_due(reserved: Dot) -> bool:
 
 
 def should_compact(state: State) -> bool:
-    """True if a CRDT's siblings should be merged: there are many, it is cheap, or one has a TTL."""
+    """Return whether a CRDT's siblings should be merged into one now."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
+    # A small value is cheap to rewrite.
     return size_of(state) <= SMALL_BYTES
 
 
@@ -57,14 +58,12 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether concurrent writers of a CRDT may let one of them renew its TTL for all.
-
-    This applies only to large values, because a renewal rewrites the whole value. It does not apply
-    near the size limit, where an oversized update must fail before it writes anything.
-    """
+    """Return whether concurrent writers of a CRDT may let one of them renew its TTL for all."""
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]
     small_bytes = size_of(state) - sum(sizes)
+    # A renewal rewrites the whole value, so sharing it pays off only for a large value. It is not
+    # shared near the size limit, because an oversized update must fail before it writes anything.
     return bool(sizes) and max(sizes) + small_bytes + change_bytes + SMALL_BYTES <= most_bytes
 
 
@@ -84,9 +83,9 @@ def poll_s(state: State) -> float:
 
 
 def first_notice(state: State) -> Dot | None:
-    """Decide which client gets to merge a CRDT's siblings: the first to announce that it will.
+    """Return the version id of a CRDT's earliest unexpired compaction notice, or None.
 
-    Returns the version id of the earliest unexpired announcement (a special sibling), or None.
+    A notice is a sibling by which a client asks to compact the CRDT. The earliest notice wins.
     """
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]

@@ -14,11 +14,12 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
 
 
 def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
-    """Return (a CRDT state that replaces the contents of `current` by `entries`, its version id).
+    """Build a CRDT state that replaces the contents of `current` with `entries`.
 
-    The entries get their ids from `writer`, so this key must never have used that writer id.
+    Returns the state and its version id. `writer` must be a writer id that the key has never used.
     """
     parts = {one: Part(part.seen) for one, part in current.parts.items()}
     dot = Dot(writer, 2 + len(entries) // BLOCK)
+    # The entries' ids derive from `writer`, so they are unique only if `writer` is new.
     parts[writer] = Part(((BLOCK, dot.counter * BLOCK),), dict(enumerate(entries, BLOCK)))
     return Value(kind, parts, current.clock_writers | {writer}), dot

@@ -44,14 +44,12 @@ class Part:
 
 @value
 class Value:
-    """The state of a CRDT set, dict or flag, as stored in one sibling or merged from several.
-
-    `clock_writers` lists the writer ids that were in the key's vector clock at the last compaction.
-    The next compaction compares them with the current clock, to detect that the clock was pruned.
-    """
+    """The state of a CRDT set, dict or flag, as stored in one sibling or merged from several."""
 
     kind: Kind = Kind.SET
     parts: dict[bytes, Part] = field(default_factory=dict)
+    # The writer ids in the key's vector clock at the last compaction. If one of them is missing at
+    # the next compaction, the clock has been pruned in between.
     clock_writers: frozenset[bytes] = frozenset()
 
     def entries(self) -> Iterator[Entry]:

@@ -62,7 +62,7 @@ def check_shared(
 ) -> tuple[Verdict, ...]:
     """Check the CRDT `calls` of a simulated run, and return one verdict per check.
 
-    `failures` describes calls that failed after all faults had ended. It becomes the last verdict.
+    `failures` lists the calls that failed after all faults had ended. It must be empty to pass.
     """
     model = Model(history, calls)
     verdicts = [Verdict(one.__name__, tuple(one(model))[:20]) for one in CHECKERS]

@@ -96,7 +96,7 @@ class Events(NamedTuple):
 
 
 def lasting_additions(batch: Sequence[SharedCall]) -> list[Addition]:
-    """Return the net additions of a batch of CRDT operations: those not undone later in it."""
+    """Return the additions in `batch` that no later call of the batch removes."""
     return [
         Addition(call, fact)
         for at, call in enumerate(batch)

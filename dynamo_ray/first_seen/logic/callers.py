@@ -27,8 +27,8 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    If so, a key that `holder` added is reported as unseen to `new`, and then counts as added by
-    `new`. The retry thus sees the key as new exactly once, even if it batches its keys differently.
+    Such a call takes over any key of `holder` that it asks about, and gets True for that key. The
+    retry thus gets True exactly once per key, even if it batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

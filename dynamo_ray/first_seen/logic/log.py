@@ -162,12 +162,13 @@ class SeenLog(Generic[To]):
         return []
 
     def on_appended(self, is_stored: bool) -> list[Reply[To]]:
-        """Return replies to the requests that awaited a log append; on conflict, requeue them."""
+        """Handle the result of a log append, and return the replies that can now be sent."""
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:
             self._add(segments.encode(round_.granted))
             return round_.replies
+        # Another coordinator appended first, so catch up and then retry these requests.
         self.is_behind = True
         self._queue.rows.extendleft(reversed(round_.waiters))
         return []

@@ -66,8 +66,8 @@ def check_first_seen(
 ) -> tuple[Verdict, ...]:
     """Check that deduplication reported each key as new exactly once, and that retries agreed.
 
-    `reports` lists the errors that wrongly called a set corrupt; any of them fails the check.
-    If the set was corrupted on purpose (`is_damaged`), calls may fail, but not answer wrongly.
+    `reports` lists false alarms about corruption, and must be empty for the check to pass.
+    `is_damaged` means that the set was corrupted on purpose, so calls are allowed to fail.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

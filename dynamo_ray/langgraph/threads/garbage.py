@@ -1,8 +1,8 @@
 """Pure functions that decide which stored data of a LangGraph thread can be deleted.
 
-Callers must list the thread's keys *before* they read its root record (`head`), which names the run
-and the key prefixes that are in use. Run numbers and prefixes are never reused, so a listed key
-that is unused according to `head` stays unused forever. No decision depends on a clock.
+The thread's root record (`head`) names the run number and the key prefixes that are in use. These
+are never reused, so an unused key stays unused, and no decision needs a clock. Callers must list
+the keys *before* they read `head`, or a newly written key could look unused.
 """
 
 from __future__ import annotations

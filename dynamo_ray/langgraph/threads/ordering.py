@@ -18,7 +18,7 @@ Rank = tuple[str, int]  # an id, and how many places after it
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
     """Return whether `entry`, an imported or overwritten checkpoint, becomes the latest one.
 
-    `stored` must contain `entry.id` and `entry.parent` if those checkpoints already exist.
+    `stored` holds ids of existing checkpoints. Only `entry.id` and `entry.parent` are looked up.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -13,9 +13,8 @@ FIRST_KEYS, GROWTH = 32, 8
 class PageListing:
     """A cursor over the keys that store a LangGraph thread's old checkpoints, one batch per key.
 
-    To advance it, list up to `limit` keys that start with `prefix` and sort after `after`, and pass
-    them to `add`. No remaining checkpoint has a sequence number above `last` or an id above
-    `highest`. A `namespace` of None selects all checkpoint namespaces.
+    The caller lists keys using the cursor's `prefix`, `after` and `limit`, and passes them to
+    `add`. A `namespace` of None selects all checkpoint namespaces.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -28,6 +27,7 @@ class PageListing:
         # The keys of several namespaces are in no common order.
         self.limit = None if namespace is None else FIRST_KEYS
         self.is_finished = not paged.total
+        # Upper bounds on the sequence numbers and the ids of the checkpoints not yet listed.
         self.last, self.highest = paged.highest_number, id_bound(paged.highest_id)
         self.has_gap = False
         self._root_prefix = keys.pages(head.page_area, ROOT)

@@ -146,7 +146,7 @@ def length_of(body: Body) -> int:
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body], **fields: Any) -> Entry:
-    """Copy a log entry, replacing each serialized value with `change(value)`; set `fields` too."""
+    """Copy a log entry, applying `change` to each serialized value and overriding `fields`."""
     if isinstance(entry, WritesEntry):
         return entry._replace(body=change(entry.body), **fields)
     channels = {name: change(body) for name, body in entry.channels.items()}

@@ -33,16 +33,14 @@ def split_lists(
     parent: Mapping[str, Body],
     writes_page: bool,
 ) -> dict[str, Body]:
-    """Return `channels` with lists split into chunks, reusing the `parent` checkpoint's chunks.
-
-    To save a request, a few appended items are stored in the checkpoint itself, not in a new chunk.
-    If `writes_page` is True, the commit makes that request anyway, so chunks are preferred.
-    """
+    """Return `channels` with lists split into chunks, reusing the `parent` checkpoint's chunks."""
     names = [name for name, body in channels.items() if isinstance(body, SplitValue)]
     names += [name for name in lists if name in parent]
     del names[MAX_LISTS:]
     bodies = dict(channels)
     for name in names:
+        # Keeping a few appended items in the checkpoint itself saves a request for a new chunk.
+        # A commit that writes a page of history saves nothing: the chunk shares the page's request.
         room = max(0 if writes_page else TAIL_BYTES // len(names), SMALLEST_PART_BYTES)
         body = bodies[name]
         if isinstance(body, bytes):

@@ -46,7 +46,7 @@ def random_name() -> str:
 
 
 class Thread:
-    """Reads and writes one LangGraph thread (conversation). `ttl_s` applies only to a new one."""
+    """Reads and writes one LangGraph thread (conversation). An existing thread ignores `ttl_s`."""
 
     def __init__(
         self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
@@ -83,10 +83,9 @@ class Thread:
         change: Callable[[Head], Head],
         values: Mapping[BlobRef, bytes] | None = None,
     ) -> State:
-        """Atomically update a LangGraph thread by compare-and-set, and return its latest state.
+        """Apply `change` to a LangGraph thread's root record atomically; return the latest state.
 
-        The large `values` are stored first, then the main record as edited by `change`. A conflict
-        raises no error, because a resent write can conflict with its own first attempt. Callers
+        The large `values` are stored first. A failed compare-and-set raises no error, so callers
         must check whether the returned state includes their change.
         """
         flushed, items = paging.flush(state.head, self.keys) if state.is_full else (state.head, {})
@@ -103,6 +102,7 @@ class Thread:
         version = await self.connection.put_if(self.keys.head, encoded, state.version, head.ttl_s)
         if version is not None:
             return State(head, version, len(encoded))
+        # The write may still have succeeded: a resent write can conflict with its first attempt.
         return await self.collect_garbage() if items else await self.read()
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
@@ -114,7 +114,7 @@ class Thread:
         return ((await self.connection.get(self.keys.turn)).value or b"").decode()
 
     async def collect_garbage(self) -> State:
-        """Delete the thread's unreferenced keys. Return the state that was read to find them."""
+        """Delete the LangGraph thread's unreferenced keys, and return its freshly read state."""
         listed = await self.connection.keys(self.keys.data)
 
         async def delete(state: State) -> State:

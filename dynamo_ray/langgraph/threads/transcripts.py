@@ -1,7 +1,7 @@
 """Rebuilds the full message history of a LangGraph `TranscriptChannel` for each checkpoint.
 
-A new `TranscriptChannel` gives the checkpointer only the added messages, yet can be restored only
-from the full list. Once restored from a checkpoint, the channel supplies full lists itself.
+Restoring such a channel requires the full list of messages. But until it has been restored once,
+the channel gives the checkpointer only the newly added messages.
 """
 
 from __future__ import annotations

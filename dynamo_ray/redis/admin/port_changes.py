@@ -79,10 +79,10 @@ def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> N
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
     """Return the saved cluster settings `stored`, without the Redis port if it was switched off.
 
-    The saved settings still contain the port if updating CLUSTER.json failed, so this checks Ray's
-    key-value store too. If `arguments` sets a port, `stored` is returned unchanged.
+    If `arguments` sets a port, `stored` is returned unchanged.
     """
     port = stored.redis_port
+    # Ask Ray's key-value store too: CLUSTER.json is outdated if its last update failed.
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
         return stored
     _log.warning("the Redis port stays off; give --redis-port %d to switch it on again", port)

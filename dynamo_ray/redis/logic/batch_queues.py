@@ -85,7 +85,10 @@ class RowQueue(BatchQueue[Row | PlainWrite]):
 
 
 def merged(rows: list[Row]) -> Row | None:
-    """Merge a key's blind SETs, or its increments. None for other mixes or a risk of overflow."""
+    """Merge writes to one key into a single write, or return None if that is not possible.
+
+    The writes must be all unconditional SETs, or all increments too small to risk an overflow.
+    """
     last, jobs = rows[-1], [job for row in rows for job in row.jobs]
     kinds = {row.write.kind for row in rows}
     if kinds == {Kind.SET}:

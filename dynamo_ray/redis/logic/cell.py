@@ -178,10 +178,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Raise NeedsRead to propose `shortcut`, an atomic write that replaces read-modify-write.
+        """Propose to run the current command as the atomic write `shortcut`, which needs no read.
 
-        Returns normally if the key was already read or changed. If `shortcut` is used, the client
-        gets the new total for an increment, and otherwise 1 if the write applied or 0 if not.
+        Raises NeedsRead to pass the proposal on, unless the key was already read or changed.
+        An increment shortcut replies with the new total. Others reply 1 if they applied, else 0.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:

@@ -218,7 +218,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Convert a key's commands to blind writes. None if a read is needed or cheaper."""
+        """Return writes that run `jobs` without a read, or None if the key should be read first."""
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
@@ -379,7 +379,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail the timed-out commands of one read or write (`row`). True if others remain."""
+        """Fail the timed-out jobs in `row` with the error `text`. Return whether jobs remain."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

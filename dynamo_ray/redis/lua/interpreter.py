@@ -129,14 +129,12 @@ class Interpreter:
         return self._values.from_reply(reply)
 
     def _wrap(self, function: Callable[..., Any]) -> Any:
-        """Wrap a Python function for Lua, to return (true, result) or (false, error message).
-
-        The Lua binding, lupa, aborts or hangs if it hits Lua's memory limit outside Lua code. So
-        the limit is lifted until the result has reached Lua, and is checked then.
-        """
+        """Return a Lua wrapper of `function` that returns (true, result) or (false, error text)."""
         set_max_memory, memory_used = self._lua.set_max_memory, self._lua.get_memory_used
 
         def unlimited(*arguments: Any) -> tuple[bool, Any]:
+            # The Lua binding, lupa, aborts or hangs if it hits the memory limit outside Lua code.
+            # So lift the limit until the result has reached Lua, which then calls `limit`.
             set_max_memory(0)
             try:
                 return True, function(*arguments)

@@ -3,7 +3,7 @@
     coordinator ─starts─► fork server ─forks─► worker
 
 The fork server (fork_server.py) imports the code once, so replacing a killed worker takes only
-milliseconds. New workers also run the coordinator's release, even after an upgrade on disk.
+milliseconds. It also keeps workers on the coordinator's release if the package is upgraded on disk.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A cluster restart can change all nodes' addresses at once, so gossip cannot deliver the new ones.
 When no node is reachable, the client therefore looks up the cluster by name and starts a second
-coordinator. If only that coordinator reaches a node, it replaces the old one, which gets time to
-finish its requests.
+coordinator. The new coordinator takes over if it reaches a node and the old one still cannot.
+The old one then gets time to finish its requests.
 
 The coordinator is also recreated once all connected nodes report new cluster settings.
 """

@@ -434,7 +434,7 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads (0 for a write). `weight` is KEY_COST per key."""
+    """Return how many keys a request reads, as derived from its `weight`, or 0 for a write."""
     return 0 if kind in WRITES else weight // KEY_COST
 
 

@@ -121,7 +121,7 @@ class NodeFastPath:
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
         """Update the node's Python state after the C fast path has served a batch of requests.
 
-        If C left some writes for Python to log and answer, `deferred` is their connection.
+        `deferred` is the connection whose writes Python must still log and answer, if any.
         """
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)

@@ -113,7 +113,7 @@ class InlineWrites:
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
         """Update the log and the connections after the C fast path has served Paxos writes.
 
-        Then perform the effects that C left to Python (`deferred`). `end` is the log's new end.
+        Also performs the `deferred` effects, which C left to Python. `end` says where `log` ends.
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()

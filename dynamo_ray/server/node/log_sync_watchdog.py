@@ -70,9 +70,9 @@ class LogSyncWatchdog:
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    `earlier` is the incarnation id of the node's previous run. If the log still belongs to that
-    run, it may have lost writes, so nothing is recorded. Returns False if another process, such as
-    the restarted node, holds the lock file `lock`.
+    Returns False if another process, such as the restarted node, holds the lock file `lock`.
+    `earlier` is the incarnation id of the run before the one that exited. A log that still has
+    this id is not marked complete, because the earlier run may have lost writes.
     """
     disk = RealDisk(data_dir, create=False)
     try:

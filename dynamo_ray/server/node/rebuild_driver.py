@@ -44,11 +44,8 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Continue rebuilding partition number `call`, after this node has handled a page of keys.
-
-        The driver poses as a Connection when it passes keys to the node, so the reply arrives here.
-        """
-        # The driver submits each page to the local node as if the driver were a connection.
+        """Handle the local node's reply to a page of rebuilt keys. `call` is their partition."""
+        # The driver poses as a Connection when it submits a page, so the reply arrives here.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 
     def _perform(self, out: list[RebuildEffect]) -> None:

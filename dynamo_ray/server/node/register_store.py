@@ -131,7 +131,7 @@ class RegisterStore:
         self._writer.write_soon()
 
     def lend_log(self, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Let C code append about `max_bytes` to the log. Return the log's state; None if busy."""
+        """Lend the log to C code, to append about `max_bytes`. Return None if it cannot be lent."""
         log = self._plain_log()
         return None if log is None else self._appends.lend(log, max_bytes, bind)
 
@@ -201,7 +201,8 @@ class RegisterStore:
         self._maybe_snapshot()
 
     def _plain_log(self) -> DurableLog | None:
-        """Return the log for C code to append to. None if Python may have to update metadata."""
+        """Return the log if C code may append to it, or None."""
+        # C only appends. It cannot write the marker file or update the list of doubted partitions.
         return None if not self.log or self._lacks_marker or self.log.store.doubted else self.log
 
     def _start_append(self, batch: list[PersistVotes]) -> bool:

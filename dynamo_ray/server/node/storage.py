@@ -126,8 +126,8 @@ class NodeStorage(DurableLog):
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:
         """Delete all log segments whose data is in the last snapshot, and return their number.
 
-        A restarted node would read recent put ids from those segments to recognise retried puts, so
-        these ids (`puts`) are saved to a separate file.
+        Also saves the recent put ids (`puts`) to a separate file. A restarted node needs these ids
+        to recognise retried puts, and can no longer read them from the deleted segments.
         """
         self._puts_saved_at = runtime.monotonic()
         with suppress(WriteFailedError):

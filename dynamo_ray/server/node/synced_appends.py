@@ -37,7 +37,7 @@ class BorrowedVoteLog(NamedTuple):
 
 
 class SyncedAppends:
-    """Appends Paxos votes to the log and fsyncs them in a C thread. `writer` waits meanwhile."""
+    """Appends and fsyncs batches of Paxos votes in a C thread, while `writer` queues new ones."""
 
     _log: DurableLog
 

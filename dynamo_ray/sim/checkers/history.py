@@ -244,9 +244,9 @@ class History:
     ) -> bool:
         """Record the writes of `key` that a node lost in a restart. Return whether it lost any.
 
-        `at` is the time at which the node stopped, and `states` are its states of the key before
-        and after the restart. `at_owners` and `at_others` are the key's states on the other owners
-        and on all other nodes.
+        - `at` is the time at which the node stopped.
+        - `states` holds the key's state on that node before and after the restart.
+        - `at_others` holds the key's state on every other node, `at_owners` on other owners only.
         """
         before, after = [decode(states[0]).clock], _clock(states[1])
         copies = [states[1], *at_others]
@@ -269,12 +269,12 @@ class History:
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
         """Return vector clocks that together cover all writes of `key` that have not been lost.
 
-        These are the writes in the nodes' `states`, and those removed by garbage collection. But if
-        a version that survived a collection was lost later, that collection is ignored.
+        The clocks cover the writes in the nodes' `states`, and those that were garbage-collected.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):
             left = decode(one.after).versions if one.after else ()
+            # A garbage collection counts only if none of the versions that it kept was lost later.
             if all(_covers_any(clocks, [version.dot]) for version in left):
                 clocks.append(_clock(one.before))
         return clocks
@@ -336,9 +336,9 @@ class History:
             self.violation("quorum", at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
-        """Check that the put `minted` replaced exactly the versions that it should have.
+        """Check that a put replaced exactly the versions that its context demands (rule put-modes).
 
-        The put's context decides which (rule put-modes). `seen` is the key's state before the put.
+        `minted` is the record of the put. `seen` is the key's state before the put.
         """
         known: set[Dot] = set()
         if minted.context is None:

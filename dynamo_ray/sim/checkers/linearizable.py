@@ -349,8 +349,8 @@ class _Search:
     def _candidates(self, place: _SearchNode) -> tuple[list[int], float, int]:
         """Find the operations that may be linearized next, given the search state `place`.
 
-        Returns (their indexes, the time by which one of them must take effect, the index of the
-        first operation that is called after that time).
+        Returns (their indexes, a deadline, the index of the first operation called after the
+        deadline). One of the candidates must take effect by the deadline.
         """
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
@@ -374,7 +374,8 @@ class _Search:
     def _spontaneous(self, place: _SearchNode, until: float) -> Iterator[_SearchNode]:
         """Yield the successors of search state `place` that result from an unobserved change.
 
-        Such a change is an expiry, or a write of unknown outcome taking effect, by time `until`.
+        In each successor, the value has expired or a write of unknown outcome has taken effect.
+        Only changes that can happen by the time `until` are considered.
         """
         if place.state.ends <= until:
             gone = _changed(place.state, None, None)

@@ -204,9 +204,9 @@ def siblings_sound(oracle: Oracle) -> Iterable[str]:
 
 
 def contexts_sound(oracle: Oracle) -> Iterable[str]:
-    """Check that a context returned to a client covers no version that the client has not seen.
+    """Check that each context returned to a client covers only versions that the client has seen.
 
-    A put with such a context would overwrite a version that it never read (rule minimal-contexts).
+    Otherwise, the client could overwrite a version that it never read (rule minimal-contexts).
     """
     # A client has seen the versions that it read or wrote, and the ones that they replaced.
     for read in oracle.history.reads:
@@ -487,7 +487,7 @@ def _observed(history: History) -> Iterable[tuple[str, bytes, bytes]]:
 
 
 def _observed_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield each state that should contain all writes acknowledged before it was observed.
+    """Yield the observed key states that must reflect every previously acknowledged write.
 
     These are the results of reads with R + W > N, and the nodes' states at the end of the run. Each
     item is (description, key, state, time of observation).

@@ -2,7 +2,7 @@
 
 A key that had a value for the whole duration of the query must be listed exactly once. A key that
 had no value during the query must not be listed. A key that changed meanwhile may be listed or not.
-An earlier write must be reflected only if its write quorum overlaps the query's read quorum.
+A query may miss an earlier write if the read and write quorums do not overlap.
 """
 
 from __future__ import annotations
@@ -122,9 +122,9 @@ class PageChecker:
                     yield write
 
     def _is_live(self, oracle: KeyOracle, dot: Dot, page: PageRequest, throughout: bool) -> bool:
-        """Return whether version `dot` held an unexpired value at some time in the request `page`.
+        """Return whether version `dot` has a value that had not expired when `page` was requested.
 
-        With `throughout`, the value must stay unexpired until the request ends.
+        With `throughout`, the value must also stay unexpired until the request ends.
         """
         minted = oracle.mints[dot]
         if self._oracle.writes[minted.write].value is None:

@@ -164,7 +164,7 @@ class Witness:
                 host.violation("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Record the permanent loss of this node and of its data, the {key: state} map `before`."""
+        """Record that this node is permanently lost. `before` is its data, as {key: state}."""
         host = self._host
         host.history.clear_known(host.name)
         for key, state in before.items():
@@ -292,9 +292,9 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the state of `key` that this node, now an owner, once stored for hinted handoff.
+        """Return the hinted-handoff copy of `key` that this node stored before it became an owner.
 
-        Returns None if the node does not own the key, or has already handed that state off.
+        Returns None if the node does not own the key, or has already handed the copy off.
         """
         host = self._host
         partition = partition_of(key, host.settings.partitions)
@@ -403,7 +403,7 @@ def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> boo
 
 
 def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return `synced`, a key's last fsynced state, minus what was garbage-collected afterwards.
+    """Return a key's last fsynced state without the versions garbage-collected since the fsync.
 
     `logged` is the key's latest state in the log. Returns None if everything was collected.
     """

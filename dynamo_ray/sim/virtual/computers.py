@@ -28,7 +28,7 @@ class Computer:
         return f"{self.name}, boot {self.boots}"
 
     def lose_power(self) -> None:
-        """Simulate a power loss, which may lose unsynced data. Kill the processes beforehand."""
+        """Simulate a power loss, which may drop unsynced data. Call after killing the processes."""
         self.boots += 1
         self.disk.lose_power()
 

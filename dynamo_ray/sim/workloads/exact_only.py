@@ -1,4 +1,4 @@
-"""A short simulated run with exact keys only, which uses the C extension. Suits many seeds.
+"""A simulation of exact keys only, using the C extension. Runs are short, to allow many seeds.
 
 The clients send their operations at almost the same moments, to provoke conflicts. They move from
 one group of keys to the next, and return to a group while its garbage is being collected.

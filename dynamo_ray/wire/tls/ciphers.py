@@ -1,7 +1,7 @@
 """Encrypts and decrypts the records of a TLS connection whose handshake is complete.
 
-The native cipher (native/loop/cipher.c) calls the OpenSSL that `ssl` has loaded. If it cannot, as
-in a Python with OpenSSL linked into its executable, a PythonCipher does the same through `ssl`.
+The native cipher (native/loop/cipher.c) calls the OpenSSL that `ssl` has loaded. PythonCipher is
+the fallback where that is impossible, for example if OpenSSL is linked into the Python executable.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Sets up TLS for connections, and lets the connecting side discover how a cluster uses TLS.
 
-The handshake authenticates each side's TLS settings too, so a man in the middle cannot downgrade a
-connection to plaintext.
+The authentication handshake (wire/handshake.py) covers each side's TLS settings, so a man in the
+middle cannot downgrade a connection to plaintext.
 """
 
 from __future__ import annotations
