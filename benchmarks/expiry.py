@@ -4,7 +4,8 @@
 
 A client writes new keys at full pace to three nodes in a child process: first without a lifetime,
 then with each lifetime, on a new cluster each time. The rates are those of the last half of each
-run, when the removal of tombstones has begun. A failed write ends the benchmark.
+run, when the removal of tombstones has begun. The run without a lifetime lasts at most 60 s, to fit
+in memory. A failed write ends the benchmark.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ def main(argv: Sequence[str]) -> None:
         run_members(serve(_answer))
         return
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=180, help="per lifetime")
+    parser.add_argument("--seconds", type=float, default=180, help="run time for each lifetime")
     parser.add_argument("--ttl", type=float, action="append", help="a lifetime in seconds")
     options = parser.parse_args(argv)
     uvloop.run(run(options.ttl or [1.0, 30.0], options.seconds))

@@ -112,7 +112,7 @@ async def check_plain_write(
 ) -> bool | None:
     """Raise CommandError if writing `value` to `key` would erase a CRDT. For a delete, pass None.
 
-    Returns whether the key currently has a value, or None if the key was not read.
+    Returns whether the key has a value. Returns None if `value` is a CRDT or the read fails.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 

@@ -72,7 +72,7 @@ class Columns:
     def resolve(self, names: Sequence[str], has_paths: bool = False) -> Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
 
-        Ignores case and surrounding spaces. Raises UsageError unless each has exactly one match.
+        Ignores case and surrounding spaces. Raises UsageError unless each column has one match.
         """
         names = [*names, *(name for name in self.partition if name not in names)]
         keys: list[str] = []

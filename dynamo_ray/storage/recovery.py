@@ -218,7 +218,7 @@ class Replay:
             if isinstance(piece, Frame):
                 at = piece.end
                 frames += 1
-                # Frames numbered `stop` or higher were left by a failed write.
+                # Frames numbered `stop` or higher were left by a failed write, so skip them.
                 if stop is None or piece.position < stop:
                     last_seen = max(last_seen, piece.position)
                     self._apply_frame(piece, content, number)

@@ -72,7 +72,7 @@ class FrameReader:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
         `take` is offered messages before they are decoded, and returns True to consume one.
-        `in_order` keeps `take` from handling a message ahead of an earlier one that it declined.
+        `in_order` keeps `take` from handling a message ahead of one it declined in the same chunk.
         Raises FrameError on invalid data.
         """
         if self._fault:

@@ -163,7 +163,7 @@ class BackgroundLoop:
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
         """Wrap `future` in a Call, so that a thread of the client `user` can wait for it.
 
-        Must be called in the event loop. If `resume` is given, the Call awaits `resume(future)`.
+        Must be called in the event loop. With `resume`, the result is `await resume(future)`.
         """
 
         async def result() -> Any:

@@ -93,7 +93,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         """Wait until the key has changed from version `after`, and return its latest state.
 
         A higher version, a deletion and an expiry all count as changes. With `after=0`, wait until
-        the key has a value. The result is the same as from `get`, so earlier changes may be missed.
+        the key has a value. The result is the same as from `get`, so it may skip states in between.
 
         By default, the wait has no limit and outlasts failures of the cluster. After `timeout_s`,
         raises OperationTimeoutError if the key has not changed, or UnavailableError or

@@ -3,7 +3,7 @@
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
 is tried in parallel. Resending a put is safe, because nodes recognise its put id.
 
-A put's first attempt may succeed while a retry is still in flight. The client then sends the put
+A put's unflagged first attempt may succeed after a retry was sent. The client then sends the put
 once more, flagged as a retry, which makes the nodes record its id. Without that record, the delayed
 retry could show up as a new write (rule one-event in docs/internals/invariants.md).
 

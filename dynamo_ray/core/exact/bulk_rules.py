@@ -123,7 +123,7 @@ def _may_accept(
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
     """True if a new key's `content` is safe even if the key was once garbage-collected."""
     new = decode_content(content)
-    # The key must not reuse a collected key's version, or accept a retry of a write to one.
+    # Its version must exceed those of all collected keys. It must reject retries of their writes.
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
 
 

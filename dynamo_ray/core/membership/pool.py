@@ -58,7 +58,8 @@ def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict
     """Return the default coordinators for these storage nodes, as {name: machine}.
 
     A multi-machine cluster gets one coordinator per node, on that node's machine.
-    In a single-machine cluster, each coordinator's machine is "", which means any.
+    A single-machine cluster gets two, or about one per two nodes with `nodes_per_machine`.
+    Their machine is "", which means any.
     """
     if len({node.machine for node in nodes}) < 2:
         count = pool_size(len(nodes)) if nodes_per_machine else MIN_POOL

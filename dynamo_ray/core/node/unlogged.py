@@ -37,7 +37,8 @@ class LogBacklog:
     @property
     def due(self) -> int:
         """The position up to which the log must be fsynced before any write counts as durable."""
-        # The keys of a failed append have no position in the log until the append is retried.
+        # This is where the last failed append was retried, or 0 if none failed. Until the retry,
+        # its keys have no position in the log.
         return NEVER if self._failed_keys else self._retry_position
 
     def on_persist(self, record: Persist) -> None:

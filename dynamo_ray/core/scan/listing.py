@@ -42,7 +42,7 @@ class Listed:
 
 @value
 class TooFewOwners:
-    """Effect: report that a partition's keys could not be listed from a majority of its owners.
+    """Effect: report that no majority of owners could list a partition's linearizable keys.
 
     `incomplete` lists the owners that failed or may have lost data. `is_lost` is True if a majority
     may have lost data. Only an operator can then recover the partition.

@@ -142,7 +142,7 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Return a key's merged `state` with its oldest unused deduplication markers dropped.
+    """Return a key's merged `state` with at most MAX_IDLE_MARKS unused markers, the newest.
 
     Also ensures that the markers, which hide duplicates of retried puts, never hide all versions.
     """

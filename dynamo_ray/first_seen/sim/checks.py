@@ -68,6 +68,7 @@ def check_first_seen(
 
     `reports` lists false alarms about corruption, and must be empty for the check to pass.
     `is_damaged` means that the set was corrupted on purpose, so calls are allowed to fail.
+    They must still never answer wrongly.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

@@ -2,7 +2,7 @@
 
 A key that had a value for the whole duration of the query must be listed exactly once. A key that
 had no value during the query must not be listed. A key that changed meanwhile may be listed or not.
-A query may miss an earlier write if the read and write quorums do not overlap.
+A query may miss an earlier write only if the read and write quorums do not overlap.
 """
 
 from __future__ import annotations
