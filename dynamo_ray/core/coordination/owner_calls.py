@@ -203,7 +203,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a request's size `weight` plus the estimated bytes of the values it will read."""
+        """Add to `weight` the bytes that `reads` reads by this client are expected to return."""
         return self._fairness.weight(client, weight, reads)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:

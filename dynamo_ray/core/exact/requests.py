@@ -74,10 +74,10 @@ class PendingOperation:
         return self.request.on_failure(Failure(self.row, code, required, received, text), clock)
 
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
-        """Finish the operation, and add its `result` to the reply for the client.
+        """Record the operation's result. Return the request's reply if it is now complete.
 
-        `left_ms` is the value's remaining TTL.
-        `forgotten` is the highest operation id that is too old to be checked for duplicates.
+        `left_ms` is the value's remaining TTL. The reply tells the client to use operation ids
+        above `forgotten`, because the key refuses older ones.
         """
         if self.is_finished:
             return []

@@ -6,6 +6,7 @@
     other replication   all                  up to 1.25 × the limit   until half the reserve is used
     Paxos writes        all (separate log)   those that add no data   those that add no data
 
+After a log failure the node cannot create versions, but it still tries to log those of others.
 The *reserve* is the disk space needed for snapshots; a disk with less free space counts as low.
 Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """

@@ -36,7 +36,7 @@ def is_own(key: bytes) -> bool:
 
 
 def may_be_own(key: bytes) -> bool:
-    """Return whether the key's name is ambiguous: it could hold user data or internal data."""
+    """Return whether only the key's value can tell if it holds dynamo_ray's internal data."""
     return b"/" in key and kind_of(key) in AMBIGUOUS
 
 

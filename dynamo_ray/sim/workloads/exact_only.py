@@ -91,7 +91,7 @@ class ExactRun(Run):
 
 
 def run_exact(seed: int, ladder: bool = True, **changes: Any) -> Result:
-    """Simulate one seed with exact keys only. `changes` overrides the run's parameters."""
+    """Simulate one seed with exact keys only. `ladder` and `changes` are as in `run_seed`."""
     rng = World(seed).stream("exact only")
     plan = replace(draw_exact_plan(rng), **changes)
     return ExactRun.simulate(seed, plan, draw_exact_faults(plan, rng), ladder)

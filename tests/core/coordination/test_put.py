@@ -461,7 +461,7 @@ def test_owner_and_its_fallback_replica_count_as_one_copy() -> None:
     assert put.on_merged(C) == [OK]
 
 
-def test_hinted_copy_does_not_count_toward_w_if_its_owner_already_stored_the_put() -> None:
+def test_hinted_copy_does_not_count_toward_w_if_the_intended_node_already_stored_the_put() -> None:
     """The minter must be sent the mark of its retried put, but is unreachable by then."""
     put = new_put(spares=(D,))
     put.start()
