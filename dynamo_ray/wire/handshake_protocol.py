@@ -49,6 +49,7 @@ from dynamo_ray.wire.tls.encryption import (
     tls_error,
 )
 from dynamo_ray.wire.tls.transport import TlsTransport
+from dynamo_ray.wire.transports import open_transport
 
 CLOSED = "the other side closed the connection during the handshake"
 ConnectionFactory = Callable[[Welcome | ClientInfo], Connection]
@@ -219,7 +220,7 @@ class _Attempt:
             self._on_reached()
             protocol = self._new_protocol(future, encryption)
             if context is None:
-                transport, _ = await loop.create_connection(lambda: protocol, sock=tcp_socket)
+                transport = await open_transport(protocol, tcp_socket)
             else:
                 await TlsTransport(protocol, context, self._address[0]).start(tcp_socket)
                 transport = protocol.transport

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from dynamo_ray.wire.tls.ciphers import Cipher, new_cipher
+from dynamo_ray.wire.transports import open_transport
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -41,7 +42,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         loop = asyncio.get_running_loop()
         timer = None if limit_s is None else loop.call_later(limit_s, self._on_timeout)
         try:
-            await loop.create_connection(lambda: self, sock=connected)
+            await open_transport(self, connected)
             try:
                 await self._handshake
             except BaseException:

@@ -1,0 +1,19 @@
+"""Hands a connected socket to the running event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+
+async def open_transport(protocol: asyncio.Protocol, connected: socket.socket) -> asyncio.Transport:
+    """Return a transport for the socket, which the caller must not use afterwards."""
+    loop = asyncio.get_running_loop()
+    try:
+        transport, _ = await loop.create_connection(lambda: protocol, sock=connected)
+        return transport
+    finally:
+        # If the connection fails at once, uvloop closes the descriptor but leaves its number in the
+        # socket object. Freeing that object would close whatever file has the number by then.
+        if type(loop).__module__ == "uvloop":
+            connected.detach()

@@ -1,0 +1,32 @@
+"""Tests of handing a connected socket to an event loop."""
+
+import asyncio
+import select
+import socket
+
+import pytest
+import uvloop
+
+from dynamo_ray.wire.transports import open_transport
+
+
+@pytest.mark.parametrize("run", [uvloop.run, asyncio.run], ids=["uvloop", "asyncio"])
+def test_socket_that_the_peer_has_already_reset_cannot_be_closed_twice(run):
+    lost = asyncio.Event()
+
+    class Greeter(asyncio.Protocol):
+        def connection_made(self, transport):
+            transport.write(b"hello")
+
+        def connection_lost(self, error):
+            lost.set()
+
+    async def connect():
+        await open_transport(Greeter(), connected)
+        await asyncio.wait_for(lost.wait(), 10)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connected = socket.create_connection(listener.getsockname())
+    select.select([connected], [], [], 10)
+    run(connect())
+    assert connected.detach() == -1
