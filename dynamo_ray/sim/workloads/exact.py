@@ -8,6 +8,7 @@ from operator import add
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.exact.requests import TOO_OLD
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.errors import (
@@ -42,6 +43,7 @@ class ExactCall:
     version: int | None = None
     shown: bytes | None = None
     expected: bytes | None = None
+    is_too_old: bool = field(default=False, repr=False, kw_only=True)
     is_redis: bool = False
     watched: int | None = None
     """For a Redis transaction, the time at which its WATCH was answered."""
@@ -178,7 +180,7 @@ class ExactWorker(Worker):
             one.end = Outcome.REFUSED if is_refused else Outcome.NO_NUMBER
             one.version, one.shown = result.version, result.value
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
-            one.end = NoResult.UNKNOWN
+            one.end, one.is_too_old = NoResult.UNKNOWN, TOO_OLD in str(result)
         elif isinstance(result, DynamoError):
             one.end = NoResult.NOT_DONE
         else:
@@ -292,7 +294,8 @@ class ExactWorkload:
         for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
             one = ExactCall(reader.name, key, kind, value)
             await reader.operate([one], history)
-            if one.end is NoResult.UNKNOWN and self.plan.skew_ms > self.plan.tombstone_ms:
+            is_skewed = self.plan.skew_ms > self.plan.tombstone_ms
+            if one.end is NoResult.UNKNOWN and one.is_too_old and is_skewed:
                 # A new client's first id may be too old to remember, so contention leaves the
                 # outcome unknown. The reply has corrected the client's clock.
                 one = ExactCall(reader.name, key, kind, value)
