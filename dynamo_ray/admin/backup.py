@@ -164,7 +164,7 @@ class _BackupWriter:
             raise failed.args[0] from None
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
-        """Let a worker thread iterate over `pages`, an async iterator run by the event loop."""
+        """Yield the items of the async iterator `pages` to a worker thread."""
         while (page := runtime.call_in_loop(self._next(pages), self._loop)) is not None:
             yield page
 

@@ -46,7 +46,7 @@ NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
 class LogEnd(NamedTuple):
-    """Where the log ends. Saved in a separate file, so that recovery can detect a truncated log.
+    """The end of the log. Saved in a separate file, so that recovery can detect a truncated log.
 
     `segment` is the number of the newest segment. `position` is the sequence number of the last
     frame if the log was closed cleanly, and 0 otherwise.

@@ -53,7 +53,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Let application threads use `connections` directly while the event loop is idle.
+        """Lend `connections` to application threads while the event loop is idle.
 
         Returns whether that succeeded. Only a `call_on_wait` callback may call this.
         """
@@ -68,7 +68,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def signal_inline(self, fd: int) -> InlineConnection:
-        """Let the C fast path watch `fd`, on which a worker thread signals finished work."""
+        """Register `fd` with the C fast path. A worker thread signals finished work on it."""
         inline = self._connections[fd] = self._wrap(self.inline_server, None)
         return inline
 

@@ -68,7 +68,7 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Let blocking calls use an idle socket in their own threads, bypassing the event loop."""
+        """Lend an idle socket to the threads of blocking calls, which bypass the event loop."""
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()

@@ -36,7 +36,7 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """One writer's share of a CRDT state: its known entry ids, and the entries not yet removed."""
+    """A writer's share of a CRDT state: its known entry ids, and the entries not yet removed."""
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)

@@ -21,7 +21,7 @@ class Assigned(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """One thing that a simulated client adds to a CRDT, such as a set item or a dict value.
+    """An element that a simulated client adds to a CRDT, such as a set item or a dict value.
 
     `field` is the dict key, or "". `content` is True for a flag, and None for a new nested set.
     """

@@ -67,7 +67,7 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Let application threads call the coordinator's C fast path while `loop` is idle.
+        """Open the coordinator's C fast path to application threads while `loop` is idle.
 
         Returns the connection object that they must use, or None if that is not possible now.
         """

@@ -207,7 +207,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Let application threads use the C fast path while `loop` is idle. True on success."""
+        """Open the C fast path to application threads while `loop` is idle. True on success."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock

@@ -426,7 +426,7 @@ def proposer_overestimates_an_age(s: BulkStage) -> None:
 
 
 def expire_unnoticed(s: BulkStage) -> None:
-    """Let the key's value expire on nodes that collect no garbage."""
+    """Disable garbage collection, write a value, and wait until it has expired."""
     for node in s.nodes:
         node.owner._remover.remove = lambda *_: []
     s.do(0, Kind.PUT, b"x", ttl_ms=100)
