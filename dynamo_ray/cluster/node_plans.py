@@ -59,7 +59,7 @@ def weight_planner(name: str, weight: float) -> Planner:
     """Return a function that plans changing a node's weight. Weight 0 drains the node.
 
     That function raises BadRequestError if the change is invalid. It raises UnavailableError if the
-    node does not answer, because only the node itself can hand over its partitions.
+    node does not answer, because only the node itself can transfer its partitions.
     """
     weight = _weight(weight)
 

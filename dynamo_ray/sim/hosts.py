@@ -262,7 +262,7 @@ class NodeHost(Host):
         self.witness.ever_owned |= self.replica.owned
         if self.id in self.placement.view.removals and not self.ended:
             self.ended = True
-            if self.weight > 0:  # the node was not leaving, so it has not handed over its data
+            if self.weight > 0:  # the node was not leaving, so it has not transferred its data
                 self.witness.record_lost(self.witness.kept)
             self.world.after(LEAVE_S, None, self.stop)
 

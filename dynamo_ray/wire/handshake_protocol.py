@@ -1,4 +1,4 @@
-"""Runs the authentication handshake on a socket, then hands the socket over to a Connection.
+"""Runs the authentication handshake on a socket, then passes the socket to a Connection.
 
 It decodes one small frame at a time, so an unauthenticated client costs only a few kB and a timer.
 """
@@ -122,9 +122,9 @@ class HandshakeProtocol(asyncio.Protocol):
             self._end(outcome)
             self.transport.close()
         elif outcome is not None:
-            self._hand_over(self._build(outcome))
+            self._switch_to(self._build(outcome))
 
-    def _hand_over(self, connection: Connection) -> None:
+    def _switch_to(self, connection: Connection) -> None:
         self.transport.set_protocol(connection)
         connection.connection_made(self.transport)
         self._end(connection)

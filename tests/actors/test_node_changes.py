@@ -86,7 +86,7 @@ def interrupted_removal(cluster: dynamo_ray.Cluster) -> None:
 
 
 def lost(cluster: dynamo_ray.Cluster, name: str) -> None:
-    """Kill a node permanently, and check that removing it fails because it cannot hand over."""
+    """Kill a node permanently, and check that its removal fails because it cannot transfer data."""
     import ray
 
     from dynamo_ray.actors import fleet

@@ -110,7 +110,7 @@ class Cluster:
             self.connect(node)
 
     def _count(self) -> None:
-        """Wrap the coordinator to count the requests that the fast path starts and hands over."""
+        """Wrap the coordinator to count the requests that start in C, and those that fall back."""
         machine: Any = self.server.coordinator
         on_begun, take_over = machine.on_begun, machine.take_over
 
@@ -122,7 +122,7 @@ class Cluster:
         def left(begun: Any, is_answered: bool, info: Any, *when: Any) -> Any:
             self.left += 1
             effects = take_over(begun, is_answered, info, *when)
-            assert not info, "the handover should consume all calls and replies"
+            assert not info, "the fallback should consume all calls and replies"
             return effects
 
         machine.on_begun, machine.take_over = begun, left
@@ -295,7 +295,7 @@ def play(seed: int, clock: Clock, with_fast_path: bool, plain: float, faults: fl
 class Expiries(list[int]):
     """Deadlines in ms, which are equal if they differ by rounding.
 
-    A handover replays simultaneous replies 0.1 µs apart, which can round a deadline down.
+    A fallback replays simultaneous replies 0.1 µs apart, which can round a deadline down.
     """
 
     def __eq__(self, other: Any) -> bool:
@@ -345,7 +345,7 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
             framed += with_it.framed
         assert begun > 12 * (20 if faults < 0.2 else 2), "too few requests took the fast path"
         assert begun > framed > begun / 3, "expected both framed and in-process requests"
-        assert (left > 20) == (plain < 1), "expected handovers only with non-simple puts"
+        assert (left > 20) == (plain < 1), "expected fallbacks only with non-simple puts"
 
     asyncio.run(scenario())
 
@@ -451,7 +451,7 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
 
 @compiled
 def test_put_handed_from_c_to_python_does_not_resurrect_an_overwritten_value(clock: Clock) -> None:
-    """When the fast path hands over a put, the slow path must know of the mint already sent."""
+    """When a put falls back to Python, the slow path must know of the mint already sent."""
 
     async def scenario() -> None:
         assert overwritten(clock, with_fast_path=False) == [b"second"]
@@ -644,7 +644,7 @@ def test_fast_path_reads_damaged_requests_like_python_or_skips_them(clock: Clock
 @pytest.mark.extended
 @compiled
 def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
-    """A truncated or corrupted reply at worst makes the fast path hand over its request."""
+    """A truncated or corrupted reply at worst makes its request fall back to Python."""
 
     async def scenario() -> None:
         rng, taken, left = random.Random(5), 0, 0
@@ -670,7 +670,7 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
                     _, kind, *fields = msgpack.unpackb(payload)
                     assert not isinstance(from_fields(kind, fields), Refused)
                 cluster.gather_all()
-            coordinator_fast_path._compiled.hand_over()
+            coordinator_fast_path._compiled.fall_back()
             coordinator_fast_path._compiled.end()
             assert not coordinator_fast_path.in_flight
         assert taken > 100 and left > 100
@@ -719,7 +719,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
                 for reply in replies:
                     native.take(*reply)
             memory.remove_mem_hooks()
-            native.hand_over()
+            native.fall_back()
             answers, left = first or native.end()
             assert len(answers) + sum(not is_answered for _, is_answered, *_ in left) == 1, failing
             failed.append(not answers)

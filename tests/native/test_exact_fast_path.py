@@ -188,7 +188,7 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
             how = rng.choice(("refused", "nonsense", "lost")) if rng.random() < faults else ""
             cluster.pass_on([rng.randrange(len(cluster.waiting))], how)
             if rng.random() < 0.05:
-                cluster.server._reset_fast_path()  # a handover at any point changes nothing
+                cluster.server._reset_fast_path()  # a fallback at any point changes nothing
         if rng.random() < faults:
             clock.now += rng.choice((0.01, 0.3, 1.5))
             cluster.tick()
@@ -258,7 +258,7 @@ def test_owner_that_missed_a_write_is_outvoted_on_the_fast_path(tmp_path: Path, 
             await cluster.start_node(name, False)
             await cluster.settled()
             assert [(await client.exact.get("key")).value for _ in range(20)] == [b"new"] * 20
-            assert server._fast_path.stats()[2][0] >= 18  # a tick may hand one over
+            assert server._fast_path.stats()[2][0] >= 18  # a tick may cause a fallback
             last = [one for one in cluster.owners_of(b"key") if one != name][-1]
             cluster.hang(last)  # a get that has no time to wait for it goes to a proposer at once
             assert (await client.exact.get("key", timeout_s=0.05)).value == b"new"

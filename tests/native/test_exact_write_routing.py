@@ -81,7 +81,7 @@ def play(seed: int, cluster: Cluster, faults: float) -> None:
             how = rng.choice(("refused", "expired", "nonsense", "lost")) * (rng.random() < faults)
             cluster.pass_on([rng.randrange(len(cluster.waiting))], how)
         if rng.random() < faults:
-            cluster.server._reset_fast_path()  # a handover at any point changes nothing
+            cluster.server._reset_fast_path()  # a fallback at any point changes nothing
         if rng.random() < faults:
             cluster.clock.now += rng.choice((0.125, 0.25, 1.5))
             cluster.tick()

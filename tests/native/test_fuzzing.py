@@ -119,7 +119,7 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
                 state = damaged(rng, state, 300).tobytes() if rng.random() < 0.4 else state
                 reply = array("B", pack((call, Fetched.KIND, [state], True))[HEADER_BYTES:])
                 taken["reply"] += compiled.take(fast_path._indexes[node], reply)
-            compiled.hand_over()
+            compiled.fall_back()
             compiled.end()
             taken["delayed"] += len(compiled.stale_reads()[0])
             cluster.waiting.clear()
@@ -156,7 +156,7 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
                 reply = pack((call, FetchedExact.KIND, [reading], [5]))[HEADER_BYTES:]
                 index = cluster.server._fast_path._indexes[node]
                 taken["reply"] += compiled.take(index, damaged(rng, reply))
-            compiled.hand_over()
+            compiled.fall_back()
             compiled.end()
             cluster.waiting.clear()
         assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
@@ -183,7 +183,7 @@ def test_coordinator_survives_damaged_linearizable_writes_and_replies(clock: Clo
             for node, _, _, frame in cluster.waiting:
                 reply = damaged(rng, cluster.nodes[node].ask(frame)[HEADER_BYTES:])
                 taken["reply"] += compiled.take(fast_path._indexes[node], reply)
-            compiled.hand_over()
+            compiled.fall_back()
             compiled.end()
             cluster.waiting.clear()
         assert all(500 < taken[one] < 15_000 for one in ("request", "reply")), taken

@@ -189,7 +189,7 @@ STORIES = (
         ),
         tuple(Fault("oust", "n1", at_us=at * MS) for at in (300, 340)),
         "A replaced node learned the new owners of its slots before it learned of its "
-        "replacement. It deleted its data as if it had handed them over, although no other node "
+        "replacement. It deleted its data as if it had transferred them, although no other node "
         "had a copy.",
     ),
     Story(
@@ -1034,7 +1034,7 @@ STORIES = (
             Fault(kind="crash", host="n1", for_us=444228, after=("c2", "ClientExact", 2)),
             Fault(kind="crash", host="n2", for_us=638141, after=("n2", "voted", 12)),
         ),
-        "A node was replaced before it had handed over its last slot. The checker did not count "
+        "A node was replaced before it had transferred its last slot. The checker did not count "
         "its votes as lost.",
     ),
 )

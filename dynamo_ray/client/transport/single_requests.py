@@ -156,7 +156,7 @@ class SingleRequests:
             loop,
             runtime.monotonic,
             partial(self._begin, connection, channel),
-            partial(self._hand_over, connection),
+            partial(self._fall_back, connection),
         )
         sender.min_timeout_s = MIN_TIMEOUT_S
         connection.interceptor = sender
@@ -199,7 +199,7 @@ class SingleRequests:
             # The coordinator may be near, and its nodes far away.
             patience_s = min(HEDGE_S, self._traffic.quickest_s + hedge_s(session, channel))
             if sender.sent_at + patience_s <= runtime.monotonic():
-                self._hand_over(connection)
+                self._fall_back(connection)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
             del self._polled[connection]
@@ -207,10 +207,10 @@ class SingleRequests:
 
     def _on_lost(self) -> None:
         for connection in [one for one in self._channels if not one.connected]:
-            self._hand_over(connection)
+            self._fall_back(connection)
             self._channels.pop(connection, None)  # the retry may have found more lost connections
 
-    def _hand_over(self, connection: Connection) -> None:
+    def _fall_back(self, connection: Connection) -> None:
         sender: Any = connection.interceptor
         if sender.has_socket:
             connection.reclaim()

@@ -85,8 +85,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.missed.reads += count if request.kind == ClientGet.KIND else 0
         return super().on_answered(request, found, count, now)
 
-    def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
-        super().on_handed_over(request, is_answered)
+    def on_fallback(self, request: FastPathRequest, is_answered: bool) -> None:
+        super().on_fallback(request, is_answered)
         if is_answered and isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
 

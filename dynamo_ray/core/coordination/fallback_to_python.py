@@ -1,4 +1,4 @@
-"""The data that a coordinator's C fast path exchanges with Python, e.g. to hand over requests."""
+"""The data that a coordinator's C fast path exchanges with Python, e.g. in a fallback."""
 
 from __future__ import annotations
 

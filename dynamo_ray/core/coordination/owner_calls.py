@@ -237,7 +237,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
             mean_s = totals.total_s / totals.requests
             self._limit.on_latencies(is_read, totals.requests, totals.quickest_s, mean_s)
 
-    def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
+    def on_fallback(self, request: FastPathRequest, is_answered: bool) -> None:
         """Undo the accounting of a request passed from C to Python, to avoid counting it twice."""
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_write, 0.0)

@@ -329,7 +329,7 @@ static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
     Py_RETURN_NONE;
 }
 
-/* ---- handing over to the slow path */
+/* ---- falling back to the slow path */
 
 /* detach(): stop tracking the oldest operation, so that the slow path can take it over. Returns
  * (message kind, row, options, waiter, call id, send time), or None if there is none. */

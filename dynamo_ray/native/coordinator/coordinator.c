@@ -4,7 +4,7 @@
  * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
  *
  * This replaces core/coordination/coordinator.py while the nodes of a route reply as
- * expected. Otherwise the request is handed over to the slow path: `end` reports the messages sent
+ * expected. Otherwise the request falls back to the slow path: `end` reports the messages sent
  * and received so far, and the state machines continue from there.
  *
  * This file defines the Python type. The others in this folder have the steps of a request. */
@@ -27,27 +27,27 @@ static PyObject *coord_begin(Coordinator *coord, PyObject *const *args, Py_ssize
  * both are empty. Each request is (handle, is answered, messages sent, payload or None). */
 static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     if (!flush_peers(coord)) return NULL;
-    if (coord->handover.first == NULL && PyList_GET_SIZE(coord->answers) == 0) Py_RETURN_NONE;
+    if (coord->fallback.first == NULL && PyList_GET_SIZE(coord->answers) == 0) Py_RETURN_NONE;
     double now;
     if (coord->clock == NULL || !read_clock(coord->clock, &now)) now = coord->now;
     PyErr_Clear();
     record_latencies(coord, now);
-    PyObject *fresh = PyList_New(0), *handover = PyList_New(0);
-    bool ok = fresh != NULL && handover != NULL;
-    for (Pending *req = coord->handover.first; ok && req != NULL; req = req->next) {
+    PyObject *fresh = PyList_New(0), *fallback = PyList_New(0);
+    bool ok = fresh != NULL && fallback != NULL;
+    for (Pending *req = coord->fallback.first; ok && req != NULL; req = req->next) {
         if (!(ok = report_request(coord, req))) break;
         PyObject *item =
             Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
                           messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size);
-        ok = append_new(handover, item);
+        ok = append_new(fallback, item);
     }
-    PyObject *result = ok ? PyTuple_Pack(2, coord->answers, handover) : NULL;
-    Py_XDECREF(handover);
+    PyObject *result = ok ? PyTuple_Pack(2, coord->answers, fallback) : NULL;
+    Py_XDECREF(fallback);
     if (result == NULL) { /* nothing is lost: the next `end` returns these results */
         Py_XDECREF(fresh);
         return NULL;
     }
-    free_list(coord, &coord->handover);
+    free_list(coord, &coord->fallback);
     Py_SETREF(coord->answers, fresh);
     return result;
 }
@@ -133,7 +133,7 @@ static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kw
 
 /* Requests in flight refer to their callers, which may refer to this object. */
 static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
-    const List *lists[] = {&coord->open, &coord->handover};
+    const List *lists[] = {&coord->open, &coord->fallback};
     for (size_t i = 0; i < coord->peer_count; i++) {
         Py_VISIT(coord->peers[i].connection);
         Py_VISIT(coord->peers[i].conn);
@@ -156,7 +156,7 @@ static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
 
 static int coord_clear(Coordinator *coord) {
     free_list(coord, &coord->open);
-    free_list(coord, &coord->handover);
+    free_list(coord, &coord->fallback);
     while (coord->backlog.count) free_waiting(backlog_pop(&coord->backlog));
     while (coord->for_python.count) free_waiting(backlog_pop(&coord->for_python));
     for (size_t i = 0; i < coord->peer_count; i++) {
@@ -211,12 +211,12 @@ static PyMethodDef coord_methods[] = {
      "Prepare for bytes received from a node. Return False if no reply is awaited."},
     {"end_chunk", (PyCFunction)coord_end_chunk, METH_O,
      "Call `end` and pass its result to the callback set by `set_callbacks`."},
-    {"hand_over", (PyCFunction)coord_hand_over, METH_NOARGS,
-     "Hand all requests over to the slow path."},
-    {"hand_over_late", (PyCFunction)coord_hand_over_late, METH_VARARGS,
-     "Hand requests that need a retry or time-out before the next tick over to the slow path."},
-    {"hand_over_late_mints", (PyCFunction)coord_hand_over_late_mints, METH_VARARGS,
-     "Hand puts whose mint will be overdue by the given time over to the slow path."},
+    {"fall_back", (PyCFunction)coord_fall_back, METH_NOARGS,
+     "Make all requests fall back to the slow path."},
+    {"fall_back_if_late", (PyCFunction)coord_fall_back_if_late, METH_VARARGS,
+     "Fall back to Python for requests that need a retry or time-out before the next tick."},
+    {"fall_back_if_mint_late", (PyCFunction)coord_fall_back_if_mint_late, METH_VARARGS,
+     "Fall back to Python for puts whose mint will be overdue by the given time."},
     {"take_waiting", (PyCFunction)coord_take_waiting, METH_O,
      "Return (connection, payload) of a request from the backlog that needs Python, or that "
      "arrived before the given time. Return None if there is none."},

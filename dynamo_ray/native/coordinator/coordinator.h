@@ -91,7 +91,7 @@ struct Pending {
         ExactResult *results;       /* one for each row; NULL until the first reply */
         size_t value_bytes;         /* in `results` */
     } exact;                        /* only for exact writes */
-    bool is_strict, is_answered, handed_over;
+    bool is_strict, is_answered, has_fallen_back;
     bool has_stale_copies; /* the owners' replies to a get differ */
     Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
     Allocation *allocations;
@@ -193,7 +193,7 @@ typedef struct {
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     double linger_s, now;
     uint64_t wall_ms;
-    List open, handover;
+    List open, fallback;
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
@@ -316,13 +316,13 @@ void list_remove(List *list, Pending *req);
 /* Free a request, and stop waiting for its calls. */
 void free_pending(Coordinator *coord, Pending *req);
 
-/* Queue a request for handover to the slow path, which happens at the next `end`. */
-void hand_over(Coordinator *coord, Pending *req);
+/* Queue a request for fallback to the slow path, which happens at the next `end`. */
+void fall_back(Coordinator *coord, Pending *req);
 
 /* Begin a prepared request, and buffer its first messages. */
 void start_pending(Coordinator *coord, Pending *req);
 
-/* List the messages sent for a request that is being handed over to the slow path. Each is
+/* List the messages sent for a request that is falling back to the slow path. Each is
  * (connection index, kind, first key, call id, reply time or 0, reply payload or None). The payload
  * is always None for a Merge, because all its replies are identical. */
 PyObject *messages_of(const Pending *req);
@@ -331,9 +331,9 @@ PyObject *messages_of(const Pending *req);
 void free_list(Coordinator *coord, List *list);
 
 /* Methods of the Python type. */
-PyObject *coord_hand_over(Coordinator *coord, PyObject *unused);
-PyObject *coord_hand_over_late(Coordinator *coord, PyObject *args);
-PyObject *coord_hand_over_late_mints(Coordinator *coord, PyObject *args);
+PyObject *coord_fall_back(Coordinator *coord, PyObject *unused);
+PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args);
+PyObject *coord_fall_back_if_mint_late(Coordinator *coord, PyObject *args);
 
 /* ---- answers.c */
 

@@ -205,7 +205,7 @@ int answer_inline(Coordinator *coord, Pending *req) {
 /* ---- the functions of FastPath */
 
 static bool needs_python(const Coordinator *coord) {
-    return coord->handover.first != NULL || PyList_GET_SIZE(coord->answers) > 0 ||
+    return coord->fallback.first != NULL || PyList_GET_SIZE(coord->answers) > 0 ||
            coord->for_python.count;
 }
 
@@ -281,7 +281,7 @@ static bool release(PyObject *path) {
     bool has_weighted = coord->unreported_weight || coord->unreported_exact_weight;
     if (!(all ? coord->unreported : serving.must_report_weighted && has_weighted) ||
         (report_unanswered(coord, &coord->open, all) &&
-         report_unanswered(coord, &coord->handover, all))) {
+         report_unanswered(coord, &coord->fallback, all))) {
         assert(!all || coord->unreported == 0);
         result =
             PyObject_CallMethod(serving.handler, "take_back", "NNNN",

@@ -117,7 +117,7 @@ PyObject *coord_set_routes(Coordinator *coord, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
         return NULL;
-    if (coord->open.first != NULL || coord->handover.first != NULL)
+    if (coord->open.first != NULL || coord->fallback.first != NULL)
         return PyErr_Format(PyExc_RuntimeError,
                             "cannot change routes while requests are in flight");
     size_t partitions = (size_t)PyTuple_GET_SIZE(route_ids),

@@ -1,4 +1,4 @@
-/* Tracks a coordinator's requests in flight, and hands them over to the slow path. */
+/* Tracks a coordinator's requests in flight, and makes them fall back to the slow path. */
 #include "coordinator/coordinator.h"
 
 static void list_append(List *list, Pending *req) {
@@ -44,17 +44,17 @@ void free_pending(Coordinator *coord, Pending *req) {
     PyMem_Free(req);
 }
 
-void hand_over(Coordinator *coord, Pending *req) {
-    req->handed_over = true;
+void fall_back(Coordinator *coord, Pending *req) {
+    req->has_fallen_back = true;
     list_remove(&coord->open, req);
-    list_append(&coord->handover, req);
+    list_append(&coord->fallback, req);
 }
 
 void start_pending(Coordinator *coord, Pending *req) {
     coord->in_flight++;
     coord->unanswered++;
     list_append(&coord->open, req);
-    if (!send_all(coord, req)) hand_over(coord, req); /* out of memory: use the slow path */
+    if (!send_all(coord, req)) fall_back(coord, req); /* out of memory: use the slow path */
 }
 
 PyObject *messages_of(const Pending *req) {
@@ -76,8 +76,8 @@ PyObject *messages_of(const Pending *req) {
     return messages;
 }
 
-PyObject *coord_hand_over(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
-    while (coord->open.first != NULL) hand_over(coord, coord->open.first);
+PyObject *coord_fall_back(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    while (coord->open.first != NULL) fall_back(coord, coord->open.first);
     Py_RETURN_NONE;
 }
 
@@ -98,9 +98,9 @@ static bool is_disputed(const Pending *req) {
     return false;
 }
 
-/* hand_over_late(now, tick_s): requests that are merely slow stay on the fast path, because
- * handing them over would slow a busy coordinator down further. */
-PyObject *coord_hand_over_late(Coordinator *coord, PyObject *args) {
+/* fall_back_if_late(now, tick_s): requests that are merely slow stay on the fast path, because
+ * falling back would slow a busy coordinator down further. */
+PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args) {
     double now, tick_s;
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
@@ -108,18 +108,18 @@ PyObject *coord_hand_over_late(Coordinator *coord, PyObject *args) {
         bool is_late = req->deadline <= now + tick_s || is_disputed(req);
         if (req->is_answered) is_late = req->answered_at + tick_s <= now;
         /* The slow path notes the stale copies of each group as soon as that is complete. */
-        if (is_late || req->has_stale_copies) hand_over(coord, req);
+        if (is_late || req->has_stale_copies) fall_back(coord, req);
     }
     Py_RETURN_NONE;
 }
 
-/* hand_over_late_mints(until) */
-PyObject *coord_hand_over_late_mints(Coordinator *coord, PyObject *args) {
+/* fall_back_if_mint_late(until) */
+PyObject *coord_fall_back_if_mint_late(Coordinator *coord, PyObject *args) {
     double until;
     if (!PyArg_ParseTuple(args, "d", &until)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        if (is_mint_late(coord, req, until)) hand_over(coord, req);
+        if (is_mint_late(coord, req, until)) fall_back(coord, req);
     }
     Py_RETURN_NONE;
 }

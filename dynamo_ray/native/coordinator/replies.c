@@ -64,7 +64,7 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
     if (rc != 1) return rc;
     remove_call(&peer->calls, call.id);
-    /* A handover replays the replies by time, so no two may have the same. */
+    /* A fallback replays the replies by time, so no two may have the same. */
     group->replied_at = coord->now > group->replied_at ? coord->now : group->replied_at + 1e-7;
     group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
@@ -80,7 +80,7 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     if (ok && group->replies == group->sent) ok = complete(coord, group);
     if (!ok) { /* the slow path continues the request, including this reply */
         PyErr_Clear();
-        hand_over(coord, req);
+        fall_back(coord, req);
     }
     return 1;
 }
@@ -91,10 +91,10 @@ int handle_reply(Coordinator *coord, Peer *peer, const uint8_t *payload, size_t 
     uint64_t id = read_uint(&reader);
     const Call *call = reader.failed ? NULL : find_call(&peer->calls, id);
     int rc = 0;
-    if (call != NULL && !call->group->req->handed_over) {
+    if (call != NULL && !call->group->req->has_fallen_back) {
         Pending *req = call->group->req;
         rc = on_reply(coord, peer, *call, fields, &reader, (Slice){payload, size});
-        if (rc != 1) hand_over(coord, req);
+        if (rc != 1) fall_back(coord, req);
     }
     return rc;
 }

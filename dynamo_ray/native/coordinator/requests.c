@@ -86,8 +86,8 @@ Pending *prepare(Coordinator *coord) {
     const ClientRequest *request = &coord->parsed;
     bool puts = request->kind == CLIENT_PUT, writes = puts || request->kind == OPERATE;
     if (writes && may_be_refused(coord, request)) return NULL;
-    uint32_t fallback = writes ? coord->default_w : coord->default_r;
-    uint32_t quorum = request->quorum ? request->quorum : fallback;
+    uint32_t by_default = writes ? coord->default_w : coord->default_r;
+    uint32_t quorum = request->quorum ? request->quorum : by_default;
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
     size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {

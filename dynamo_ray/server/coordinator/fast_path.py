@@ -262,7 +262,7 @@ class CoordinatorFastPath:
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
         now = runtime.monotonic()
-        for act, some in ((partial(self._hand_over, self._routing), left), (self._answer, answers)):
+        for act, some in ((partial(self._fall_back, self._routing), left), (self._answer, answers)):
             for one in some:
                 try:
                     act(now, *one)
@@ -271,7 +271,7 @@ class CoordinatorFastPath:
                     _log.exception("unexpected error while finishing a fast-path request")
         self._restart_backlog_if_idle()
 
-    def _hand_over(
+    def _fall_back(
         self,
         routed_by: RoutingContext,
         now: float,
@@ -287,10 +287,10 @@ class CoordinatorFastPath:
         answer = server.answers.instrument(message, begun.began, begun.to)
         begun = replace(begun, message=message, to=answer)
         admitting = server.admitting(begun.kind)
-        admitting.machine.on_handed_over(begun, is_answered)
+        admitting.machine.on_fallback(begun, is_answered)
         runner = server.exact if isinstance(message, ClientExact) else server.ordinary
         if begun.kind == Operate.KIND and not server.exact_requests.can_replay(routed_by):
-            # An earlier handover or answer has changed the routing, so a replay would overlook the
+            # An earlier fallback or answer has changed the routing, so a replay would overlook the
             # copies in flight. Continue as with a client's retry (rule known-outcomes).
             assert isinstance(message, ClientExact)
             begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
@@ -345,7 +345,7 @@ class CoordinatorFastPath:
             # soon as it gets a reply, and that request would use the outdated routes.
             self._is_draining = True
             try:
-                self._compiled.hand_over()
+                self._compiled.fall_back()
                 self.end()
             finally:
                 self._is_draining = False
@@ -354,9 +354,9 @@ class CoordinatorFastPath:
     def on_tick(self, now: float) -> None:
         tick_s = self._server.settings.times.tick_s
         if self._compiled.in_flight:
-            self._compiled.hand_over_late(now, tick_s)
+            self._compiled.fall_back_if_late(now, tick_s)
             if self._checking is None:
-                self._compiled.hand_over_late_mints(now + tick_s)
+                self._compiled.fall_back_if_mint_late(now + tick_s)
             self.end()
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
@@ -372,7 +372,7 @@ class CoordinatorFastPath:
         try:
             while self._server.coordinator.speculation.is_quick:
                 if self._compiled.in_flight:
-                    self._compiled.hand_over_late_mints(runtime.monotonic() + MINT_CHECK_S)
+                    self._compiled.fall_back_if_mint_late(runtime.monotonic() + MINT_CHECK_S)
                     self.end()
                 await asyncio.sleep(until_next_tick(MINT_CHECK_S))
         finally:

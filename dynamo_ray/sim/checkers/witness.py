@@ -261,7 +261,7 @@ class Witness:
                 if held is not None:
                     self._deleted[row.key] = held
                 if was_hinted or row.partition in self.ever_owned:
-                    self._check_handed_over(row, held)
+                    self._check_delivered(row, held)
             return
         self.logged[row.key] = row.state
         if row.hints:
@@ -274,7 +274,7 @@ class Witness:
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.violation("hints", text)
 
-    def _check_handed_over(self, row: LogRow, held: bytes | None) -> None:
+    def _check_delivered(self, row: LogRow, held: bytes | None) -> None:
         """Check that an owner has fsynced `held`, the copy of a key that this node is deleting."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
@@ -381,7 +381,7 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 
 
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
-    """Return the node `peer`'s copy of `key`, or None if it has handed the partition over."""
+    """Return the node `peer`'s copy of `key`, or None if it has transferred the partition."""
     return None if partition in peer.replica.transferred_to else _held(peer, partition, key)
 
 

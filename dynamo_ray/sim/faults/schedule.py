@@ -18,7 +18,7 @@ and upgrades are not undone. The kinds of faults are:
     fsync           the next fsync fails, so the node exits and then rebuilds its partitions
     wipe            a node restarts with an empty disk
     reset           all connections of a member are reset, but no process exits
-    join, leave     a new node joins, or a node hands over all its data and leaves
+    join, leave     a new node joins, or a node transfers all its data and leaves
     replace         a node is lost permanently, and a new node takes over its partitions
     oust            a running node is replaced by mistake, and serves requests until it finds out
     upgrade         members of an earlier release restart with the current one, one at a time

@@ -81,7 +81,7 @@ class ExactRun(Run):
             if key == META_KEY or stored is None or not (before := split_register(stored)[2]):
                 continue
             if register is None:
-                # A node also drops the registers of a partition that it has handed over.
+                # A node also drops the registers of a partition that it has transferred.
                 owner = self.cluster.node(self.cluster.current_host().name).node.exact
                 if owner is not None and owner.acceptor.votes_for(partition):
                     self._counts["removed"] += not has_value(before)

@@ -133,7 +133,7 @@ def test_fast_path_get_that_missed_a_write_on_the_slowest_owner_counts_as_one_st
         (node, Fetch.KIND, b"k"): SentCall(7, came_at, Fetched([state]))
         for node, (came_at, state) in replies.items()
     }
-    at.on_handed_over(begun, True)
+    at.on_fallback(begun, True)
     out, awaited = at.take_over(begun, True, calls, 0.1, WALL + 100)
     assert awaited == out == []
     at.on_tick(0.2, WALL + 200)

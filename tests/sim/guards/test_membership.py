@@ -82,7 +82,7 @@ LEAVING = replace(
 
 
 def sole_owner_moves_its_slot_and_leaves(roles: Roles) -> list[Fault]:
-    """Add a node and remove the only owner, which must hand over all its data."""
+    """Add a node and remove the only owner, which must transfer all its data."""
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
