@@ -10,6 +10,7 @@ import ctypes
 import importlib.util
 import json
 import os
+import random
 import sys
 from pathlib import Path
 
@@ -17,7 +18,6 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 OUTCOMES = {10: "passed", 11: "failed"}  # by exit code
-TRIES = 3  # with real sockets, a request sometimes takes the slow path and misses the mutant
 
 
 class ForkingPlugin:
@@ -31,15 +31,10 @@ class ForkingPlugin:
         return True
 
     def _outcome(self, number: int, item: pytest.Item) -> str:
-        for _ in range(1 if number < 0 else TRIES):
-            if (outcome := self._run_once(number, item)) != "passed":
-                break
-        return outcome
-
-    def _run_once(self, number: int, item: pytest.Item) -> str:
         if (child := os.fork()) == 0:
             try:
                 ctypes.c_long.in_dll(ctypes.CDLL(str(self._library)), "mutant").value = number
+                os.urandom = random.Random(0).randbytes  # the same node ids in every run
                 item.config.option.tbstyle = "native"  # the default is slow to format
                 _, call, _ = runtestprotocol(item, log=False)
                 os._exit({name: code for code, name in OUTCOMES.items()}[call.outcome])

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import combinations
 from typing import Any
+from zlib import crc32
 
 import pytest
+from msgpack import packb
 
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import OPERATIONS, ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
-from dynamo_ray.wire.frames import FrameReader, pack
+from dynamo_ray.wire.frames import HEADER, PREFIX, FrameReader, pack
 from tests.native.test_coordinator_fast_path import NODES, Clock, Cluster, outcome
 from tests.native.test_coordinator_fast_path import clock as clock
 from tests.native.test_node_fast_path import NOW_MS, compiled
@@ -121,32 +125,76 @@ def test_coordinator_forwards_linearizable_writes_alike_in_c_and_python(
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
+RENEWAL = {"kinds": [int(Kind.RENEW)], "values": [None], "ttls_ms": [900]}
+NOT_NUMBERS = None, b"-", b"1:", b"1/", b"+1", b"1" * 20
+INVALID_FIELDS: dict[str, list[dict[str, Any]]] = {
+    "kind": [
         {"kinds": [int(Kind.SET)]},
         {"kinds": [int(Kind.EXPIRE)], "values": [None]},
         {"kinds": [int(Kind.RESTORE)]},
-        {"kinds": [int(Kind.DELETE)]},
-        *({"kinds": [int(Kind.ADD)], "values": [one]} for one in (None, b"-", b"1x", b"1" * 20)),
-        *(
-            {"kinds": [int(Kind.RENEW)], "values": [None], "ttls_ms": [one]}
-            for one in (0, KEEP_TTL)
-        ),
-        *({"conditions": [one]} for one in (-1, -1000, 2**63)),
-        {"values": [None]},
-        {"ttls_ms": [KEEP_TTL + 1]},
-        {"ids": [bytes(15)]},
-        {"settled_ms": 2**63},
     ],
-)
+    "value": [{"values": [None]}, {"kinds": [int(Kind.DELETE)]}, RENEWAL | {"values": [b"value"]}],
+    "amount": [{"kinds": [int(Kind.ADD)], "values": [one]} for one in NOT_NUMBERS],
+    "TTL": [RENEWAL | {"ttls_ms": [one]} for one in (0, KEEP_TTL, KEEP_TTL + 1)],
+    "condition": [{"conditions": [one]} for one in (-1, -1000, 2**63)],
+    "id": [{"ids": [bytes(15)]}, {"settled_ms": 2**63}],
+}
+
+
+@pytest.mark.parametrize("part", INVALID_FIELDS)
 def test_invalid_linearizable_write_is_refused_before_it_reaches_a_replica(
-    clock: Clock, fields: dict[str, Any]
+    clock: Clock, part: str
 ) -> None:
     async def scenario() -> None:
+        for fields in INVALID_FIELDS[part]:
+            alone = replace(PUT, **fields)
+            columns = zip(to_fields(PUT)[:6], to_fields(alone)[:6], strict=True)
+            between_valid = ClientExact(
+                *(put + one + put for put, one in columns), alone.settled_ms
+            )
+            cluster = cluster_of(clock)
+            cluster.ask_by_wire([(0, alone)])
+            cluster.ask_by_wire([(1, between_valid)])
+            assert not cluster.said, fields
+            assert [reply.code for _, reply in cluster.answers] == [Code.BAD_REQUEST] * 2
+
+    asyncio.run(scenario())
+
+
+def test_request_with_a_wrong_array_length_reaches_no_replica(clock: Clock) -> None:
+    def is_forwarded(payload: bytes) -> bool:
         cluster = cluster_of(clock)
-        cluster.ask_by_wire([(0, replace(PUT, **fields))])
-        assert not cluster.said and cluster.answers[0][1].code == Code.BAD_REQUEST
+        cluster.client.data_received(HEADER.pack(PREFIX, len(payload), crc32(payload)) + payload)
+        cluster.gather_all()
+        return bool(cluster.said)
+
+    async def scenario() -> None:
+        put = packb((1, PUT.KIND, NOW_MS + 1000, *to_fields(PUT)))
+        assert is_forwarded(put)
+        assert not is_forwarded(put.replace(packb(PUT.values), packb([]) + packb(*PUT.values)))
+        unknown_kind = packb((1, 99, NOW_MS + 1000, PUT.keys, 0, False))
+        assert not is_forwarded(packb([]) + unknown_kind[1:])
+
+    asyncio.run(scenario())
+
+
+def test_unusual_write_or_one_without_a_healthy_majority_takes_the_slow_path(
+    clock: Clock,
+) -> None:
+    def starts_in_c(message: ClientExact, suspected: Sequence[bytes] = ()) -> bool:
+        cluster = cluster_of(clock)
+        cluster.suspect(frozenset(suspected))
+        cluster.ask(0, message)
+        cluster.ask_by_wire([(1, message)])
+        return bool(cluster.server._fast_path.in_flight)
+
+    async def scenario() -> None:
+        limits = cluster_of(clock).server.settings.limits
+        assert starts_in_c(PUT)
+        assert not starts_in_c(replace(PUT, again=True))
+        assert not starts_in_c(replace(PUT, kinds=[int(Kind.RESTORE)]))
+        assert not starts_in_c(replace(PUT, values=[bytes(limits.value_bytes + 1)]))
+        assert not any(starts_in_c(PUT, down) for down in combinations(NODES, len(NODES) - 1))
 
     asyncio.run(scenario())
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
+import select
 import sys
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from zlib import crc32
 
@@ -18,11 +20,11 @@ from dynamo_ray.core.exact.content import ID_BYTES, TIME, Content, decode_conten
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import Kind, Operate
-from dynamo_ray.core.messages.messages import Code
+from dynamo_ray.core.messages.messages import Code, Mint
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.native import has_poller
+from dynamo_ray.native import has_poller, module
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node import synced_appends
 from dynamo_ray.storage.log import Log
@@ -31,7 +33,7 @@ from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.native.test_fuzzing import damaged
 from tests.native.test_inline_serving import _plain_disks, counting, file_size_limit  # noqa: F401
-from tests.support.loopback import HOST, Loopback, run, run_for_real, until
+from tests.support.loopback import HOST, Loopback, in_both_ways, run, run_for_real, until
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 ACCEPTED = Accepted([], [], [])
@@ -157,9 +159,10 @@ def test_paxos_in_c_sends_and_logs_the_same_bytes_as_in_python(tmp_path, monkeyp
             first = replies[0].versions[0]
             assert [reply.versions for reply in replies] == [[first + at] for at in range(5)]
             accepts = []
-            for _, chunk in received:
-                messages = FrameReader().feed(chunk)
-                assert b"".join(map(pack, messages)) == chunk
+            for connection in other.server.listener.connections:
+                stream = b"".join(chunk for receiver, chunk in received if receiver is connection)
+                messages = FrameReader().feed(stream)
+                assert b"".join(map(pack, messages)) == stream
                 accepts += [fields for _, kind, *fields in messages if kind == Accept.KIND]
             sent = [accept for node, accept, *_ in proposed if node == other.server.me]
             for (expires_ms, *fields), accept in zip(accepts, sent, strict=True):
@@ -172,11 +175,12 @@ def test_paxos_in_c_sends_and_logs_the_same_bytes_as_in_python(tmp_path, monkeyp
                 log.append(record)
             assert one.file.read_bytes() == written
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 @in_c_and_python
-def test_acceptor_replies_to_each_write_only_after_that_write_is_fsynced(tmp_path, is_inline):
+@in_both_ways
+def test_acceptor_replies_to_each_write_only_after_that_write_is_fsynced(tmp_path, run, is_inline):
     async def scenario():
         async with owners(tmp_path, 1, is_inline) as (one,):
             thread = one.control_thread()
@@ -196,12 +200,15 @@ def test_acceptor_replies_to_each_write_only_after_that_write_is_fsynced(tmp_pat
             await asyncio.gather(*later)
             await one.check_recovery()
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 @in_c_and_python
 @pytest.mark.parametrize("room", [0, 50], ids=["failed", "short"])
-def test_paxos_accept_is_refused_and_rolled_back_if_the_log_write_fails(tmp_path, is_inline, room):
+@in_both_ways
+def test_paxos_accept_is_refused_and_rolled_back_if_the_log_write_fails(
+    tmp_path, run, is_inline, room
+):
     async def scenario():
         async with owners(tmp_path, 1, is_inline) as (one,):
             size = one.file.stat().st_size
@@ -211,7 +218,7 @@ def test_paxos_accept_is_refused_and_rolled_back_if_the_log_write_fails(tmp_path
             assert await one.ask(one.accept(b"later")) == ACCEPTED
             await one.check_recovery()
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 def test_accepted_value_is_recoverable_after_a_partial_log_write_is_retried(tmp_path, monkeypatch):
@@ -255,6 +262,30 @@ def test_failed_fsync_is_fatal_and_recovery_suspects_data_loss(tmp_path, monkeyp
     run_for_real(scenario())
 
 
+def test_vote_gets_no_reply_from_c_if_the_sync_thread_reports_a_failed_fsync(tmp_path, monkeypatch):
+    async def scenario():
+        async with owners(tmp_path) as (one,):
+            one.store._appends._thread._write_and_sync = lambda *_: (True, errno.EIO, 0.0)
+            assert one.file.name in await fatal_error_of_a_vote(one, monkeypatch)
+
+    run(scenario())
+
+
+def test_sync_thread_reports_short_writes_and_failed_fsyncs(tmp_path):
+    def append(path):
+        with open(path, "ab") as file, closing(module().SyncThread()) as thread:
+            thread.start(file.fileno(), bytes(100))
+            poller = select.poll()
+            poller.register(thread.event, select.POLLIN)
+            poller.poll()
+            return thread.result()[:2]
+
+    assert append(tmp_path / "log") == (True, 0)
+    assert append(os.devnull) == (True, errno.EINVAL)
+    with file_size_limit(150):
+        assert append(tmp_path / "log") == (False, 0)
+
+
 def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(
     tmp_path, monkeypatch
 ):
@@ -290,7 +321,7 @@ def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothin
                 assert (await one.ask(message, **header)).code == code
             assert b"key" not in one.registers
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 def test_refused_paxos_accept_does_not_count_toward_the_majority(tmp_path):
@@ -300,7 +331,7 @@ def test_refused_paxos_accept_does_not_count_toward_the_majority(tmp_path):
                 assert await other.ask(other.accept(b"third")) == ACCEPTED
             assert (await one.ask(put(b"third"))).versions == [8]
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 @pytest.mark.parametrize("end", ["time-out", "lost connection", "malformed reply"])
@@ -325,6 +356,43 @@ def test_paxos_accept_sent_from_c_has_an_unknown_outcome_if_no_valid_reply_arriv
                     silent.server.perform(silent.server.node.on_exact_effects([reply]))
                 await asyncio.sleep(0.1)
             assert [(node, reply) for node, _, reply, _ in answers] == [(silent.server.me, None)]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", ["Accept", "Mint"])
+def test_reply_that_looks_like_a_write_request_is_not_executed(tmp_path, kind):
+    async def scenario():
+        async with owners(tmp_path, 2) as (one, other):
+            mint = Mint([b"stray"], [0], [b"value"], [None], put(b"").ids, [0])
+            stray = mint if kind == "Mint" else one.accept(b"stray")
+
+            def reply_twice(to, *_):
+                connection, call, *_ = to
+                valid = pack((call, Accepted.KIND, *to_fields(ACCEPTED)))
+                frames = valid + pack((call, stray.KIND, *one.fields(stray, within_ms=1000)))
+                asyncio.get_running_loop().call_soon(connection._transport.write, frames)
+                return []
+
+            other.exact.proposer.on_accept = reply_twice
+            assert not (await one.ask(put(b"key"))).failures
+            assert b"stray" not in {*one.registers, *one.server.node.replica.maps[0]}
+
+    run(scenario())
+
+
+def test_ordinary_and_exact_writes_in_one_socket_read_are_each_logged_once(tmp_path, monkeypatch):
+    async def scenario():
+        async with owners(tmp_path) as (one,):
+            for key in (b"creates the log's segment", b"key"):
+                mint = Mint([key], [0], [b"value"], [None], put(key).ids, [0])
+                with counting(monkeypatch, one.exact.proposer, "on_accept") as votes:
+                    messages = one.accept(b"before"), mint, one.accept(b"after")
+                    replies = [one.ask(message, within_ms=1000) for message in messages]
+                    before, minted, after = await asyncio.gather(*replies)
+                assert before == after == ACCEPTED and len(votes) == 2
+            await one.check_recovery()
+            assert minted.states == [one.cluster.states_of(b"key")[one.name]]
 
     run(scenario())
 
@@ -411,12 +479,12 @@ def test_graceful_stop_waits_for_the_paxos_log_write_and_ends_the_writer_thread(
             thread.is_held = True
             voted = one.ask(one.accept(b"key"))
             await until(lambda: thread.held)
-            closing = asyncio.create_task(one.cluster.stop_all())
+            stopping = asyncio.create_task(one.cluster.stop_all())
             await asyncio.sleep(0.05)
-            assert not closing.done()
+            assert not stopping.done()
             thread.release()
             assert await voted == ACCEPTED
-            await closing
+            await stopping
             assert thread._thread.event == -1
             assert thread.event not in asyncio.get_running_loop()._connections
             await one.check_recovery()

@@ -38,6 +38,7 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
             rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
         ]
         dropped = rng.choice((0, 0, 0.3, 1))
+        states[0] *= rng.random() < 0.9  # an empty state must not turn into a dropped key
         kept = [None if rng.random() < dropped else state for state in states]
         share = rng.choice((0, 0.5, 1))
         hints = [rng.randbytes(rng.choice((8, 16))) * (rng.random() < share) for _ in range(rows)]
