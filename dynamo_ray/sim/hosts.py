@@ -36,7 +36,6 @@ class Host:
         self.world = cluster.world
         self.level: int = LATEST
         """The feature level of the release that the current process runs."""
-        self.highest_level = 0  # of all its runs
         self.clock_s, self.skew_s = cluster.draw_clocks()
         self.process: Process | None = None
         self.server: Any = None
@@ -61,7 +60,6 @@ class Host:
     def start(self) -> None:
         self.runs += 1
         self.level = self.cluster.installed
-        self.highest_level = max(self.highest_level, self.level)
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
         process.monotonic_offset_s, process.wall_offset_s = self.clock_s, self.skew_s

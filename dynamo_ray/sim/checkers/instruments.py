@@ -107,6 +107,12 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         original(self, ring_changed)
         _current_node(cluster).on_view()
 
+    @patches.wrap(NodeServer, "on_tick")
+    def on_tick(original: Any, self: NodeServer) -> None:
+        original(self)
+        if not self._closing:  # a closing node skips its ticks
+            witness_of(_current_node(cluster)).recent_views.append(self.view)
+
     @patches.wrap(Replica, "_mint_one")
     def mint_one(original: Any, self: Replica, mint: Mint, row: int, *more: Any) -> Any:
         states, key = self.maps[mint.partitions[row]], mint.keys[row]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.exact import Operate
@@ -49,6 +51,11 @@ class Witness:
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
         self.inline_input = b""
         """The network input that the C fast path is handling now."""
+        self.recent_views: deque[View] = deque(maxlen=2)
+        """The node's views at its last two ticks.
+
+        A node turns features off in a tick, and messages queued before that tick leave after it.
+        """
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -89,6 +96,7 @@ class Witness:
         before = {} if is_first else self.kept
         doubted = frozenset() if is_first else host.replica.in_doubt
         host.last = server
+        self.recent_views.clear()
         replica = host.replica
         found = {key: state for of in replica.maps for key, state in of.items()}
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
@@ -335,17 +343,27 @@ class Witness:
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
         # Prefix queries, operations on exact keys and retried mints are exempt, because
-        # coordinators expect that an old node may refuse them.
+        # coordinators expect that an old node may refuse them. An Accept is checked at its sender.
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            # After a downgrade, proposers send bulk rounds until they have learned of it.
-            is_late = kind == Accept.KIND and host.highest_level >= Level.BULK_ROUNDS
-            if not is_late and kind not in (Range.KIND, Operate.KIND, Mint.KIND):
+            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, Accept.KIND):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
+
+    def check_bulk_round(self, receiver: NodeHost) -> None:
+        """Record a violation if this node sends an Accept to a release that does not support it.
+
+        That is allowed only after a downgrade that the sender's recent views do not show yet.
+        """
+        if receiver.level >= Level.BULK_ROUNDS:
+            return
+        records = [view.nodes().get(receiver.id) for view in self.recent_views]
+        if not any(one and published_level(one) >= Level.BULK_ROUNDS for one in records):
+            to = f"{receiver.name} (level {receiver.level})"
+            self._host.violation("level", f"{self._host.name} sent {to} an unsupported bulk round")
 
     def check_level(self, level: int, what: str) -> None:
         host = self._host

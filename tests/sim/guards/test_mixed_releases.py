@@ -160,7 +160,9 @@ def test_node_of_an_older_release_takes_part_in_paxos_without_the_newer_batch_me
         assert Accept.KIND in paxos_requests(6)
         install(Level.CUTOFFS, last)
         assert paxos_requests(9) == {Vote.KIND}
-        # A proposer that has not yet heard of the rollback is refused, and retries with a Vote.
+        assert not run.cluster.history.violations
+        # A proposer that ignores the rollback is refused, and retries with a Vote.
         monkeypatch.setattr(NodeFeatureNegotiation, "nodes_support", lambda *_: True)
         install(Level.BULK_ROUNDS, second)
         assert paxos_requests(12) == {Accept.KIND, Vote.KIND}
+        assert "an unsupported bulk round" in str(run.cluster.history.violations)
