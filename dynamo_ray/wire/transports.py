@@ -15,5 +15,5 @@ async def open_transport(protocol: asyncio.Protocol, connected: socket.socket) -
     finally:
         # If the connection fails at once, uvloop closes the descriptor but leaves its number in the
         # socket object. Freeing that object would close whatever file has the number by then.
-        if type(loop).__module__ == "uvloop":
+        if any(base.__module__ == "uvloop" for base in type(loop).__mro__):
             connected.detach()

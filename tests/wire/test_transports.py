@@ -10,8 +10,12 @@ import uvloop
 from dynamo_ray.wire.transports import open_transport
 
 
-@pytest.mark.parametrize("run", [uvloop.run, asyncio.run], ids=["uvloop", "asyncio"])
-def test_socket_that_the_peer_has_already_reset_cannot_be_closed_twice(run):
+class DerivedLoop(uvloop.Loop):
+    """An application's own kind of uvloop."""
+
+
+@pytest.mark.parametrize("loop", [uvloop.Loop, DerivedLoop, asyncio.SelectorEventLoop])
+def test_socket_that_the_peer_has_already_reset_cannot_be_closed_twice(loop):
     lost = asyncio.Event()
 
     class Greeter(asyncio.Protocol):
@@ -28,5 +32,6 @@ def test_socket_that_the_peer_has_already_reset_cannot_be_closed_twice(run):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         connected = socket.create_connection(listener.getsockname())
     select.select([connected], [], [], 10)
-    run(connect())
+    with asyncio.Runner(loop_factory=loop) as runner:
+        runner.run(connect())
     assert connected.detach() == -1
