@@ -167,7 +167,7 @@ class CompiledNode:
         library = self._library
         exact.use_rules(CompiledBulkRules(library), CompiledGarbageRules(library), library.Timers())
         registers, acceptor = exact.registers, exact.acceptor
-        registers.swap = library.swap_registers
+        registers.store = library.store_registers
         self._compiled.begin_exact(
             registers.maps, acceptor.voting, registers.pending, acceptor.timers
         )

@@ -8,10 +8,10 @@ from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
 from typing_extensions import Buffer
 
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
-from dynamo_ray.core.exact.acceptor import Removed, Row
+from dynamo_ray.core.exact.acceptor import Removed
 from dynamo_ray.core.exact.bulk_rules import Proposal, ProposerState
 from dynamo_ray.core.exact.gc_rules import Queues, Timing
-from dynamo_ray.core.exact.registers import Keys, Swapped
+from dynamo_ray.core.exact.registers import Keys, Updates
 from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
@@ -66,19 +66,21 @@ class Library(Hashable, Protocol):
         kinds: _Fields = ...,
         /,
     ) -> int: ...
-    def all_removable(self, acceptor: _Fields, columns: _Fields, /) -> list[Removed] | None: ...
-    def swap_registers(
+    def all_removable(
+        self, acceptor: _Fields, columns: _Fields, /
+    ) -> tuple[Updates, list[Removed]] | None: ...
+    def store_registers(
         self,
         maps: list[_Map],
-        rows: list[Row],
+        updates: Updates,
         pending: dict[bytes | int, int],
         changed: Keys,
         position: int,
         /,
-    ) -> Swapped: ...
+    ) -> int: ...
     def accept_all(
         self, acceptor: _Fields, following: bytes, columns: _Fields, now_ms: int, /
-    ) -> list[Row] | None: ...
+    ) -> Updates | None: ...
     def mark_stale(self, stale: dict[int, bytearray], dirty: list[DirtyKeys], /) -> None: ...
     def find_stale(
         self, keys: Sequence[bytes], start: int, stop: int, stale: Buffer, /

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice, repeat
+from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.exact.acceptor import Acceptor, Row
+from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.bulk_rules import BulkRules, Proposal, ProposerState
 from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Queues, Timing, Tombstones
-from dynamo_ray.core.exact.registers import Keys
+from dynamo_ray.core.exact.registers import Keys, Updates
 from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Refused
@@ -42,10 +42,12 @@ class CompiledBulkRules(BulkRules):
 
     def vote(
         self, acceptor: Acceptor, message: Accept, now_ms: int
-    ) -> tuple[list[Row], Accepted | Refused]:
+    ) -> tuple[Updates, Accepted | Refused]:
         proposals = message.following, _proposals_of(message)
-        rows = self._compiled.accept_all(_state_of(acceptor), *proposals, now_ms)
-        return super().vote(acceptor, message, now_ms) if rows is None else (rows, ALL_ACCEPTED)
+        updates = self._compiled.accept_all(_state_of(acceptor), *proposals, now_ms)
+        return (
+            super().vote(acceptor, message, now_ms) if updates is None else (updates, ALL_ACCEPTED)
+        )
 
 
 class CompiledGarbageRules(GarbageRules):
@@ -73,10 +75,8 @@ class CompiledGarbageRules(GarbageRules):
 
     def forget(self, acceptor: Acceptor, message: Forget) -> list[PersistVotes]:
         columns = message.keys, message.partitions, message.ballots
-        removed = self._compiled.all_removable(_state_of(acceptor), columns)
-        if removed is None:
-            return super().forget(acceptor, message)
-        return acceptor.forget(list(zip(message.partitions, message.keys, repeat(None))), removed)
+        found = self._compiled.all_removable(_state_of(acceptor), columns)
+        return super().forget(acceptor, message) if found is None else acceptor.forget(*found)
 
 
 def _columns_of(keys: Keys) -> tuple[list[bytes], list[int]]:

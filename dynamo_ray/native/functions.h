@@ -28,7 +28,7 @@ PyObject *fill(PyObject *module, PyObject *args);
 
 /* The rules of bulk rounds, for bulk_rules.py. */
 PyObject *propose(PyObject *module, PyObject *args);
-PyObject *swap_registers(PyObject *module, PyObject *args);
+PyObject *store_registers(PyObject *module, PyObject *args);
 PyObject *accept_all(PyObject *module, PyObject *args);
 PyObject *find_garbage(PyObject *module, PyObject *args);
 PyObject *all_removable(PyObject *module, PyObject *args);

@@ -25,7 +25,7 @@ static PyMethodDef functions[] = {
     {"all_removable", all_removable, METH_VARARGS,
      "Return the GC watermarks for tombstones to forget, or None if Python must decide for some "
      "key."},
-    {"swap_registers", swap_registers, METH_VARARGS, "Store registers, and return the old ones."},
+    {"store_registers", store_registers, METH_VARARGS, "Store registers, and return their size."},
     {"accept_all", accept_all, METH_VARARGS,
      "Return the registers that accept a bulk round, or None if Python must vote."},
     {NULL, NULL, 0, NULL},

@@ -110,8 +110,8 @@ class Case:
     @property
     def is_all_accepted(self) -> bool:
         """True if Python accepts all keys, and learns no new acceptor ids."""
-        rows, reply = self.expected.answer
-        return reply == ALL_ACCEPTED and len(rows) == len(self.message.keys)
+        (_, keys, _, _), reply = self.expected.answer
+        return reply == ALL_ACCEPTED and len(keys) == len(self.message.keys)
 
 
 def snapshot(acceptor: Acceptor, state: ProposerState) -> tuple[Any, ...]:

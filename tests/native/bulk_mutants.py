@@ -192,6 +192,7 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
 }
 # Those that the cases of garbage_cases.py catch.
 GARBAGE_CHANGES: dict[str, list[tuple[str, ...]]] = {
+    "acceptor.c": [("Py_NewRef(`own->stored`)", "Py_None")],
     "content.h": [("done.ptr + done.size - CONTENT_ENTRY", "done.ptr")],
     "propose.c": [
         ("!acceptor->is_torn", "1"),

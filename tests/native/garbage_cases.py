@@ -90,7 +90,9 @@ def collected(library, acceptor: Acceptor, timing: Timing):
             message = Forget(keys, [KEYS[key] for key in keys], [accepted] * len(keys))
             seen.append(rules.forget(acceptor, message))
     registers = acceptor.registers
-    return seen, [dict(one.items()) for one in registers.maps], registers.changed
+    seen += [[dict(one.items()) for one in registers.maps], registers.take_changed()]
+    registers.on_failed(cut_back=True)  # restores the removed registers
+    return seen, [dict(one.items()) for one in registers.maps]
 
 
 def garbage_history(library, seed: int):

@@ -70,9 +70,8 @@ def test_c_and_python_agree_on_a_long_history_of_one_key() -> None:
             case = replace(case, message=Accept(state.following, *([one] for one in sent[:5])))
             assert difference(module(), case) is None, step
             acceptor, _ = case.node(rules := CompiledBulkRules(module()))
-            rows, _ = case.call(rules, acceptor, state)
+            (_, _, (register,), _), _ = case.call(rules, acceptor, state)
             start = acceptor.timers.ttl_start(place)
-            ((_, _, register),) = rows
             case = replace(case, maps=[{key: register}], timers={place: start} if start else {})
             state = state._replace(prepared=generator.one_of({}, {place: prepared}))
             held, written = content.decode_content(decode_register(register).content), written + 1

@@ -38,7 +38,7 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
-from dynamo_ray.core.exact.registers import KeyRef, Registers
+from dynamo_ray.core.exact.registers import KeyRef, Registers, Updates
 from dynamo_ray.core.exact.registers import Row as Row
 from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.membership.membership import Slot
@@ -330,7 +330,7 @@ class Acceptor:
         if is_estimate:
             self.timers.start_ttl(place, (since, max(estimated_ms, seen_ms), True))
 
-    def forget(self, deletions: list[Row], removed: Iterable[Removed]) -> list[PersistVotes]:
+    def forget(self, deletions: Updates, removed: Iterable[Removed]) -> list[PersistVotes]:
         """Garbage-collect the Paxos state of some keys. Return the records to log.
 
         The removed keys' highest ballot, operation id and version are saved per partition.

@@ -99,8 +99,8 @@ class BulkProposer(Proposer):
     def on_accept(self, to: ReplyTo, message: Accept, now_ms: int) -> list[Effect]:
         """Vote on a batched Paxos Accept, and reply to `to` once the votes are fsynced."""
         registers = self._acceptor.registers
-        rows, reply = self.rules.vote(self._acceptor, message, now_ms)
-        changed = [registers.put(rows)] if rows else []
+        updates, reply = self.rules.vote(self._acceptor, message, now_ms)
+        changed = [registers.apply(updates)] if any(updates) else []
         return [*changed, *registers.reply_after_all(to, reply)]
 
     def on_accepted(

@@ -38,7 +38,7 @@ from dynamo_ray.core.exact.content import (
     remaining_ms,
 )
 from dynamo_ray.core.exact.metadata import PartitionMeta
-from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.registers import KeyRef, Updates
 from dynamo_ray.core.exact.requests import operation_at
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_request
 from dynamo_ray.core.messages.exact import Kind, Operate
@@ -88,10 +88,10 @@ class BulkRules:
 
     def vote(
         self, acceptor: Acceptor, message: Accept, now_ms: int
-    ) -> tuple[list[Row], Accepted | Refused]:
+    ) -> tuple[Updates, Accepted | Refused]:
         """Handle a batch of Paxos accepts. Return (changes to log, reply to send after fsync)."""
         if not is_valid_request(message):
-            return [], CORRUPT
+            return acceptor.registers.updates_of([]), CORRUPT
         rows, refusals = list[Row](), list[tuple[int, bytes, bytes]]()
         columns = message.partitions, message.keys, message.ballots, message.contents, message.bases
         for at, (partition, key, ballot, content, base) in enumerate(zip(*columns, strict=True)):
@@ -105,7 +105,8 @@ class BulkRules:
                 acceptor.age_ms(partition, key, content, now_ms, is_new=True)
             else:
                 refusals.append((at, meta.acceptor_ids, register.promised))
-        return rows, Accepted(*map(list, zip(*refusals, strict=True))) if refusals else ALL_ACCEPTED
+        reply = Accepted(*map(list, zip(*refusals, strict=True))) if refusals else ALL_ACCEPTED
+        return acceptor.registers.updates_of(rows), reply
 
 
 def _may_accept(

@@ -137,7 +137,7 @@ class GarbageRules:
             if accepted == ballot and not has_value(content):
                 deletions.append((partition, key, None))
                 removed.append((partition, promised, *history_of(content)))
-        return acceptor.forget(deletions, removed)
+        return acceptor.forget(acceptor.registers.updates_of(deletions), removed)
 
 
 def _examine(acceptor: Acceptor, place: KeyRef, timing: Timing) -> tuple[Garbage, int, int] | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from operator import add
 
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -17,41 +18,36 @@ ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try an
 KeyRef = tuple[int, bytes]  # partition and key
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
 Keys = dict[bytes, int]  # an ordered set of keys, each with its partition
-# The partitions, keys and registers of some rows, and the registers that they replaced.
-Swapped = tuple[list[int], list[bytes], list[bytes | None], list[bytes | None]]
+# The partitions and keys of some registers, their new states, and the states that those replace.
+Updates = tuple[list[int], list[bytes], list[bytes | None], list[bytes | None]]
 
 
-def swap_registers(
+def store_registers(
     maps: list[dict[bytes, bytes]],
-    rows: list[Row],
+    updates: Updates,
     pending: dict[bytes | int, int],
     changed: Keys,
     position: int,
-) -> Swapped:
-    """Store the Paxos states `rows` in `maps`. Return (partitions, keys, new states, old states).
+) -> int:
+    """Apply `updates` to the Paxos states in `maps`, and return the new states' size in bytes.
 
     Each key is also added to `changed`, and to `pending` with the log `position` of this write.
     """
-    swapped: Swapped = [], [], [], []
-    partitions, keys, registers, before = swapped
-    for partition, key, register in rows:
-        stored = maps[partition]
-        partitions.append(partition)
-        keys.append(key)
-        registers.append(register)
-        before.append(stored.get(key))
+    size = 0
+    for partition, key, register, _ in zip(*updates, strict=True):
         pending[key or partition], changed[key] = position, partition
         if register is None:
-            stored.pop(key, None)
+            maps[partition].pop(key, None)
         else:
-            stored[key] = register
-    return swapped
+            maps[partition][key] = register
+            size += len(register)
+    return size
 
 
 class Registers:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
         self.maps = maps
-        self.swap: Callable[..., Swapped] = swap_registers  # or its equivalent in C
+        self.store: Callable[..., int] = store_registers  # or its equivalent in C
         self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
         self.changed: Keys = {}
@@ -71,10 +67,24 @@ class Registers:
 
     def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""
+        return self.apply(self.updates_of(rows))
+
+    def updates_of(self, rows: list[Row]) -> Updates:
+        """Convert `rows` to columns, and add each key's current state for a possible rollback."""
+        updates: Updates = [], [], [], []
+        partitions, keys, states, before = updates
+        for partition, key, register in rows:
+            partitions.append(partition)
+            keys.append(key)
+            states.append(register)
+            before.append(self.maps[partition].get(key))
+        return updates
+
+    def apply(self, updates: Updates) -> PersistVotes:
+        """Atomically store the keys' new Paxos states, and return the record to log."""
         self._position += 1
-        partitions, keys, states, before = self.swap(
-            self.maps, rows, self.pending, self.changed, self._position
-        )
+        partitions, keys, states, before = updates
+        size = self.store(self.maps, updates, self.pending, self.changed, self._position)
         for partition, key in (
             zip(partitions, keys, strict=True) if self._watched or self.awaited else ()
         ):
@@ -84,12 +94,13 @@ class Registers:
                 self.touched[partition, key] = None
         self.on_changed(partitions, keys)
         self._queue.append((self._position, partitions, keys, before))
-        return PersistVotes(self._position, partitions, keys, states)
+        return PersistVotes(self._position, partitions, keys, states, size)
 
-    def remove(self, deletions: list[Row], watermarks: list[Row]) -> PersistVotes:
+    def remove(self, deletions: Updates, watermarks: list[Row]) -> PersistVotes:
         """Delete keys, and store their partitions' new GC watermarks. Return the record to log."""
         synced = {partition for partition, _, _ in watermarks if partition not in self.pending}
-        record = self.put(deletions + watermarks)
+        partitions, keys, states, before = map(add, deletions, self.updates_of(watermarks))
+        record = self.apply((partitions, keys, states, before))
         # Requests for other keys need not wait for the watermark's fsync, because a watermark that
         # is too high is safe.
         for partition in synced:

@@ -83,6 +83,7 @@ class PersistVotes:
     partitions: Sequence[int]
     keys: Sequence[bytes]
     states: Sequence[bytes | None]
+    size: int  # of all states, in bytes
     hints: Sequence[bytes] = ()
 
 

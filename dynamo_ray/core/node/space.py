@@ -8,9 +8,9 @@ other nodes. To avoid both, it takes a snapshot early if its log is too large fo
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sized
 from math import ceil
 
-from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.values import value
 
@@ -76,9 +76,10 @@ class DiskSpace:
         return self.free + self.log - self.grown >= RESUME_RATIO * self.reserve
 
 
-def snapshot_bytes(replica: Replica) -> int:
-    counts = [len(of) for of in replica.maps if of]
-    return replica.queue.held + RECORD_OVERHEAD * sum(counts) + FILE_OVERHEAD * len(counts)
+def snapshot_bytes(maps: Iterable[Sized], data_bytes: int) -> int:
+    """Estimate the size of a snapshot of `maps`, whose keys and states total `data_bytes`."""
+    counts = [len(of) for of in maps if of]
+    return data_bytes + RECORD_OVERHEAD * sum(counts) + FILE_OVERHEAD * len(counts)
 
 
 class DiskMonitor:

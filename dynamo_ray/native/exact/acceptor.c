@@ -106,6 +106,19 @@ PyObject *new_register(Slice ids, Slice tail, Slice accepted, Slice content) {
     return bytes;
 }
 
+PyObject *new_updates(Py_ssize_t count) {
+    return tuple_of(UPDATE_FIELDS, (PyObject *[]){PyList_New(count), PyList_New(count),
+                                                  PyList_New(count), PyList_New(count)});
+}
+
+bool set_update(PyObject *updates, Py_ssize_t row, const KeyState *own, PyObject *state) {
+    PyList_SET_ITEM(PyTuple_GET_ITEM(updates, UPDATED_PARTITION), row, Py_NewRef(own->partition));
+    PyList_SET_ITEM(PyTuple_GET_ITEM(updates, UPDATED_KEY), row, Py_NewRef(own->key));
+    PyList_SET_ITEM(PyTuple_GET_ITEM(updates, NEW_STATE), row, state);
+    PyList_SET_ITEM(PyTuple_GET_ITEM(updates, OLD_STATE), row, Py_NewRef(own->stored));
+    return state != NULL;
+}
+
 bool observe_age(const Acceptor *acceptor, Place place, const Content *held, long long now_ms,
                  uint64_t *age_ms) {
     const Timer *timer = ttl_timer(acceptor->timers, place, held->since);

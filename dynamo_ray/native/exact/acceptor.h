@@ -27,6 +27,7 @@ typedef struct {
 } Acceptor;
 
 enum { KEY_COLUMN, PARTITION_COLUMN }; /* the first two of the columns that the rules get */
+enum { UPDATED_PARTITION, UPDATED_KEY, NEW_STATE, OLD_STATE, UPDATE_FIELDS }; /* of an Updates */
 
 /* A converter for "O&" that fills an Acceptor from a tuple. */
 int as_acceptor(PyObject *tuple, void *acceptor);
@@ -39,6 +40,10 @@ bool observe_age(const Acceptor *acceptor, Place place, const Content *held, lon
 bool take_ballot(Slice *rest, Slice *ballot);
 /* Return an encoded register that promises the ballot `ids` + `tail`, or NULL on error. */
 PyObject *new_register(Slice ids, Slice tail, Slice accepted, Slice content);
+/* Return an Updates (core/exact/registers.py) with `count` unset rows, or NULL on error. */
+PyObject *new_updates(Py_ssize_t count);
+/* Set a row of an Updates. Consumes the reference `state`, and returns false if it is NULL. */
+bool set_update(PyObject *updates, Py_ssize_t row, const KeyState *own, PyObject *state);
 /* Return the common length of a tuple's columns, or -1 unless all are such lists or tuples. */
 Py_ssize_t row_count(PyObject *columns);
 

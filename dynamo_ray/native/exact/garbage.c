@@ -174,7 +174,8 @@ PyObject *all_removable(PyObject *Py_UNUSED(module), PyObject *args) {
     if (!PyArg_ParseTuple(args, "O&O!", as_acceptor, &acceptor, &PyTuple_Type, &columns))
         return NULL;
     Py_ssize_t count = PyTuple_GET_SIZE(columns) == COLUMNS ? row_count(columns) : -1;
-    PyObject *marks = count < 0 ? NULL : PyList_New(0);
+    PyObject *deletions = count < 0 ? NULL : new_updates(count);
+    PyObject *marks = deletions == NULL ? NULL : PyList_New(0);
     Watermark mark = {0};
     for (Py_ssize_t row = 0; marks != NULL && row < count; row++) {
         KeyState own; /* within a run, `own.partition` is one object */
@@ -182,9 +183,12 @@ PyObject *all_removable(PyObject *Py_UNUSED(module), PyObject *args) {
             (own.partition != mark.partition && !end_run(&mark, marks)) ||
             !cover_tombstone(&mark, &own, cell(columns, BALLOTS, row)))
             Py_CLEAR(marks);
+        else set_update(deletions, row, &own, Py_NewRef(Py_None));
         Py_XDECREF(own.stored);
     }
     if (marks != NULL && !end_run(&mark, marks)) Py_CLEAR(marks);
     Py_XDECREF(mark.owner);
-    return marks != NULL || PyErr_Occurred() ? marks : Py_NewRef(Py_None);
+    if (marks != NULL) return Py_BuildValue("NN", deletions, marks);
+    Py_XDECREF(deletions);
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }

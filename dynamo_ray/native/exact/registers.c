@@ -1,5 +1,6 @@
 #include "exact/registers.h"
 
+#include "exact/acceptor.h"
 #include "functions.h"
 #include "table/table.h"
 
@@ -36,38 +37,33 @@ void prefetch_registers(PyObject *maps, const Timers *timers, PyObject *partitio
     for (int i = 0; i < count; i++) prefetch_block(tables[i], places[i].key.hash);
 }
 
-/* Store a register, or delete it if `reg` is None. Return the old one or None, or NULL on error. */
-static PyObject *swap_register(PyObject *map, PyObject *key, PyObject *reg) {
-    PyObject *before = stored_register(map, key);
-    if (before == NULL || (reg == Py_None && before == Py_None)) return before;
-    if (reg == Py_None ? PyObject_DelItem(map, key) : PyObject_SetItem(map, key, reg))
-        Py_CLEAR(before);
-    return before;
+/* Store a register, or delete it if `state` is None. Returns false on error. */
+static bool store_register(PyObject *map, PyObject *key, PyObject *state) {
+    if (state != Py_None) return PyObject_SetItem(map, key, state) == 0;
+    if (!is_table(map, key)) return succeeded(PyObject_CallMethod(map, "pop", "OO", key, state));
+    Block *removed = remove_block((Table *)map, hash_key_object(key));
+    if (removed != NULL) free_block(removed);
+    return true;
 }
 
-/* swap_registers(maps, rows, pending, changed, position) */
-PyObject *swap_registers(PyObject *Py_UNUSED(module), PyObject *args) {
-    PyObject *maps, *rows, *pending, *changed, *position, *partition, *key, *reg;
-    if (!PyArg_ParseTuple(args, "OO!OOO", &maps, &PyList_Type, &rows, &pending, &changed,
+/* store_registers(maps, updates, pending, changed, position) */
+PyObject *store_registers(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *maps, *updates, *pending, *changed, *position;
+    if (!PyArg_ParseTuple(args, "OO!OOO", &maps, &PyTuple_Type, &updates, &pending, &changed,
                           &position))
         return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(rows);
-    PyObject *result = Py_BuildValue("NNNN", PyList_New(count), PyList_New(count),
-                                     PyList_New(count), PyList_New(count));
-    for (Py_ssize_t at = 0; result != NULL && at < count; at++) {
-        PyObject *map = NULL, *before = NULL;
-        if (PyArg_UnpackTuple(PyList_GET_ITEM(rows, at), "row", 3, 3, &partition, &key, &reg))
-            map = PyList_GetItem(maps, PyLong_AsSsize_t(partition));
-        if (map != NULL) before = swap_register(map, key, reg);
-        if (before == NULL) {
-            Py_DECREF(result);
-            return NULL;
-        }
-        PyObject *items[] = {Py_NewRef(partition), Py_NewRef(key), Py_NewRef(reg), before};
-        for (int i = 0; i < 4; i++) PyList_SET_ITEM(PyTuple_GET_ITEM(result, i), at, items[i]);
-        if (PyDict_SetItem(pending, PyBytes_Size(key) ? key : partition, position) ||
+    Py_ssize_t count = PyTuple_GET_SIZE(updates) == UPDATE_FIELDS ? row_count(updates) : -1;
+    if (count < 0) return PyErr_Format(PyExc_TypeError, "expected four lists of equal length");
+    Py_ssize_t size = 0;
+    for (Py_ssize_t row = 0; row < count; row++) {
+        PyObject *partition = cell(updates, UPDATED_PARTITION, row),
+                 *key = cell(updates, UPDATED_KEY, row), *state = cell(updates, NEW_STATE, row);
+        PyObject *map = PyList_GetItem(maps, PyLong_AsSsize_t(partition));
+        if (map == NULL || !store_register(map, key, state) ||
+            PyDict_SetItem(pending, PyBytes_Size(key) ? key : partition, position) ||
             PyDict_SetItem(changed, key, partition))
-            Py_CLEAR(result);
+            return NULL;
+        if (PyBytes_Check(state)) size += PyBytes_GET_SIZE(state);
     }
-    return result;
+    return PyLong_FromSsize_t(size);
 }

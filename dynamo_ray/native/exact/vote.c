@@ -19,25 +19,23 @@ static bool may_accept(const KeyState *own, Slice ballot, const Content *content
            compare_ids(content->forgotten, own->watermark.forgotten) >= 0;
 }
 
-/* Return (partition, key, register) for an accepted key, or else NULL. Changes nothing. */
-static PyObject *accept_key(Acceptor *acceptor, Slice following, PyObject *columns,
-                            Py_ssize_t row) {
-    PyObject *accepted = NULL;
+/* Return whether the node accepts a key. If so, set its row of `updates`. Stores nothing. */
+static bool accept_key(Acceptor *acceptor, Slice following, PyObject *columns, Py_ssize_t row,
+                       PyObject *updates) {
     Slice ballot, bytes, base;
     Content content;
     KeyState own;
-    if (read_key(acceptor, columns, row, &own) &&
+    bool is_accepted =
+        read_key(acceptor, columns, row, &own) &&
         read_slice(cell(columns, BALLOTS, row), &ballot) &&
         read_slice(cell(columns, CONTENTS, row), &bytes) && decode_content(bytes, &content) &&
         read_slice(cell(columns, BASES, row), &base) &&
         has_acceptor_ids(ballot, own.acceptor_ids) &&
         memcmp(ballot.ptr + own.acceptor_ids.size, following.ptr, BALLOT_TAIL_SIZE) < 0 &&
-        may_accept(&own, ballot, &content, base))
-        accepted =
-            tuple_of(3, (PyObject *[]){Py_NewRef(own.partition), Py_NewRef(own.key),
-                                       new_register(own.acceptor_ids, following, ballot, bytes)});
+        may_accept(&own, ballot, &content, base) &&
+        set_update(updates, row, &own, new_register(own.acceptor_ids, following, ballot, bytes));
     Py_XDECREF(own.stored);
-    return accepted;
+    return is_accepted;
 }
 
 /* Start or stop timing the lifetime of an accepted value, as `Acceptor.age_ms` does. */
@@ -62,15 +60,15 @@ PyObject *accept_all(PyObject *Py_UNUSED(module), PyObject *args) {
     Py_ssize_t count = PyTuple_GET_SIZE(columns) == COLUMNS ? row_count(columns) : -1;
     if (count < 0 || !read_slice(tail, &following) || following.size != BALLOT_TAIL_SIZE)
         Py_RETURN_NONE;
-    PyObject *rows = PyList_New(count);
-    for (Py_ssize_t row = 0; rows != NULL && row < count; row++)
-        set_or_clear(&rows, (size_t)row, accept_key(&acceptor, following, columns, row));
-    for (Py_ssize_t row = 0; rows != NULL && row < count; row++) {
+    PyObject *updates = new_updates(count);
+    for (Py_ssize_t row = 0; updates != NULL && row < count; row++)
+        if (!accept_key(&acceptor, following, columns, row, updates)) Py_CLEAR(updates);
+    for (Py_ssize_t row = 0; updates != NULL && row < count; row++) {
         Content content;
         decode_content(slice_of(cell(columns, CONTENTS, row)), &content);
         Place place = {0};
         read_place(cell(columns, PARTITION_COLUMN, row), cell(columns, KEY_COLUMN, row), &place);
-        if (!update_timer(acceptor.timers, place, &content, now_ms)) Py_CLEAR(rows);
+        if (!update_timer(acceptor.timers, place, &content, now_ms)) Py_CLEAR(updates);
     }
-    return rows != NULL || PyErr_Occurred() ? rows : Py_NewRef(Py_None);
+    return updates != NULL || PyErr_Occurred() ? updates : Py_NewRef(Py_None);
 }

@@ -190,5 +190,5 @@ def concat_records(batch: Sequence[Persist | PersistVotes]) -> Columns:
     )
 
 
-def size_of(record: Persist | PersistVotes) -> int:
+def size_of(record: Persist) -> int:
     return sum(map(len, filter(None, record.states)))

@@ -71,7 +71,9 @@ class Housekeeping:
         admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
         replica.puts.limit(admission.memory.max_put_ids)
         is_snapshotting = self._running is not None
-        self.space = self._storage.space(snapshot_bytes(replica), nodes, is_snapshotting)
+        self.space = self._storage.space(
+            snapshot_bytes(replica.maps, replica.queue.held), nodes, is_snapshotting
+        )
         admission.disk.on_sample(self.space)
         self._trusted_bytes = admission.recheck_bytes
         self._now_s = now_s

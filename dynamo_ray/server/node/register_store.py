@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +20,14 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
+from dynamo_ray.core.node.space import snapshot_bytes
 from dynamo_ray.core.replica.hints import Hints
+from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.deltas import is_delta
+from dynamo_ray.core.versions.deltas import DELTA
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, size_of, try_write
+from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
 from dynamo_ray.server.node.snapshots import SnapshotTask
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog, SyncedAppends
@@ -39,6 +42,7 @@ from dynamo_ray.storage.store import Store
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 CHECK_EVERY_S = 0.05
+CHECK_SHARE = 0.02  # of the time at most; without the C library, a check visits every key
 RETRY_S = 5.0
 OpenStore = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
@@ -83,11 +87,9 @@ class RegisterStore:
         self.log = DurableLog(*opened, found, self._snapshot_s) if opened else None
         self._is_renewed = False
         self._next_check_at = 0.0
-        sizes = [sum(map(len, of.values())) for of in self.maps]
-        self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
         self.is_closed = False
         self._writer = Writer[PersistVotes](
-            self._append, self._on_written, size_of, start=self._start_append
+            self._append, self._on_written, attrgetter("size"), start=self._start_append
         )
         self.unwritten = self._writer.waiting
         self._appends = SyncedAppends(self._writer)
@@ -120,7 +122,7 @@ class RegisterStore:
 
     def persist(self, records: Sequence[PersistVotes]) -> None:
         """Queue these records to be appended to the log and fsynced, in order and in one batch."""
-        if any(any(map(is_delta, filter(None, record.states))) for record in records):
+        if any(DELTA[0] in map(itemgetter(0), filter(None, one.states)) for one in records):
             raise ValueError(
                 "internal error: an exact key's register cannot be logged, because its first bytes"
                 " would make recovery misread it as a delta; please report this as a bug"
@@ -139,7 +141,7 @@ class RegisterStore:
         """Resume writing the log from Python, and account for what the C fast path has appended."""
         if borrowed is not None:
             self._appends.take_back(borrowed, *end)
-            self._on_logged(borrowed.written, sum(map(size_of, borrowed.written)))
+            self._on_logged(sum(record.size for record in borrowed.written))
         self._writer.write_soon()
 
     def on_tick(self) -> None:
@@ -150,7 +152,7 @@ class RegisterStore:
     def status(self) -> dict[str, Any]:
         return {
             "keys": sum(len(of) - (META_KEY in of) for of in self.maps),
-            "bytes": self._live_bytes(),
+            "bytes": size_of(self.maps),
             "log_bytes": self.log.log_bytes if self.log else 0,
             "fsync_ms": round(self.log.last_fsync_s * 1000, 3) if self.log else 0.0,
         }
@@ -190,13 +192,11 @@ class RegisterStore:
     ) -> None:
         if problem is None:
             self.on_synced(batch[-1].position)
-            self._on_logged(batch, size)
+            self._on_logged(size)
         else:
             self.on_failed(problem.cut_back)
 
-    def _on_logged(self, batch: list[PersistVotes], size: int) -> None:
-        self._logged += sum(len(record.states) for record in batch)
-        self._logged_bytes += size
+    def _on_logged(self, size: int) -> None:
         self.on_logged(size)
         self._maybe_snapshot()
 
@@ -252,15 +252,15 @@ class RegisterStore:
         self._lacks_marker = False
         return None
 
-    def _live_bytes(self) -> int:
-        return sum(map(len, self.maps)) * self._logged_bytes // max(1, self._logged)
-
     def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
         if self._snapshot_task is not None or self.is_closed or now < self._next_check_at:
             return
-        self._next_check_at = now + CHECK_EVERY_S
-        if (log := self.log) and log.wants_snapshot(log.space(self._live_bytes())):
+        began_s = runtime.thread_s()
+        held = snapshot_bytes(self.maps, size_of(self.maps))
+        took_s = runtime.thread_s() - began_s
+        self._next_check_at = now + max(CHECK_EVERY_S, took_s / CHECK_SHARE)
+        if (log := self.log) and log.wants_snapshot(log.space(held)):
             self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
 
     async def _take_snapshot(self, log: DurableLog) -> None:

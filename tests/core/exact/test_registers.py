@@ -261,6 +261,7 @@ def test_recovering_acceptor_ignores_late_replies_to_an_earlier_recovery_attempt
     assert acceptor.votes_for(0)
 
 
+DELETION = [0], [b"removed"], [None], [b"tombstone"]
 WATERMARK = [(0, META_KEY, b"higher watermark")]
 
 
@@ -270,7 +271,7 @@ def must_wait(registers, key):
 
 def test_garbage_collecting_a_key_delays_replies_about_that_key_only():
     registers = Registers([{b"removed": b"tombstone"}])
-    registers.remove([(0, b"removed", None)], WATERMARK)
+    registers.remove(DELETION, WATERMARK)
     assert must_wait(registers, b"removed") and not registers.promise((0, b"removed"), b"promise")
     assert not must_wait(registers, META_KEY)
 
@@ -278,7 +279,7 @@ def test_garbage_collecting_a_key_delays_replies_about_that_key_only():
 def test_reply_with_changed_metadata_still_waits_for_fsync_after_a_key_is_garbage_collected():
     registers = Registers([{b"removed": b"tombstone"}])
     registers.put([(0, META_KEY, b"higher reserved ballot")])
-    record = registers.remove([(0, b"removed", None)], WATERMARK)
+    record = registers.remove(DELETION, WATERMARK)
     registers.put([(0, b"later", b"value")])
     assert must_wait(registers, META_KEY)
     assert len(registers.on_synced(record.position)) == 1
@@ -295,7 +296,7 @@ def test_acceptor_reply_waits_until_the_latest_change_of_its_key_is_fsynced():
 
 
 def test_removed_keys_and_their_gc_watermark_are_logged_in_one_record():
-    record = Registers([{b"removed": b"tombstone"}]).remove([(0, b"removed", None)], WATERMARK)
+    record = Registers([{b"removed": b"tombstone"}]).remove(DELETION, WATERMARK)
     assert (record.keys, record.states) == ([b"removed", META_KEY], [None, b"higher watermark"])
 
 
@@ -308,7 +309,7 @@ def test_rollback_restores_metadata_that_one_record_changed_twice():
 
 def test_garbage_collector_learns_of_unlogged_promises_and_of_rolled_back_removals():
     registers = Registers([{b"removed": b"tombstone"}, {}])
-    registers.remove([(0, b"removed", None)], WATERMARK)
+    registers.remove(DELETION, WATERMARK)
     registers.take_changed()
     registers.on_failed(cut_back=True)
     registers.promise((1, b"promised"), b"promise")

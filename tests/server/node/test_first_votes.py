@@ -93,7 +93,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
 def test_paxos_vote_is_logged_only_after_a_file_records_that_the_node_has_begun_voting() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
-        PersistVotes(position, [0], [key], [b"state"])
+        PersistVotes(position, [0], [key], [b"state"], 5)
         for position, key in enumerate((META_KEY, b"key", META_KEY), start=1)
     )
 
@@ -116,7 +116,7 @@ def test_node_records_on_disk_that_it_is_an_acceptor_before_logging_transferred_
     None
 ):
     async def scenario() -> None:
-        registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
+        registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"], 5)
         driver_of(registers, []).persist(received)
         await asyncio.sleep(0.05)
         assert not registers.logged

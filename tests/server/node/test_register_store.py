@@ -120,7 +120,8 @@ class Home:
                 store.maps[partition][key] = register
         self.position += 1
         partitions, keys, states = zip(*rows, strict=True)
-        store.persist([PersistVotes(self.position, partitions, keys, states)])
+        size = sum(map(len, filter(None, states)))
+        store.persist([PersistVotes(self.position, partitions, keys, states, size)])
 
     async def all_synced(self) -> None:
         await until(lambda: self.synced == self.position)
@@ -558,6 +559,31 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
         store.abandon()
         store = home.start()
         assert copied(store) == held and not store.doubted
+        await store.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    "resident_bytes, overwrite_bytes, wants_snapshot",
+    [(10, 20_000, True), (5000, 10, False)],
+    ids=["one large hot key among small keys", "one small hot key among large keys"],
+)
+def test_snapshot_starts_when_the_log_outgrows_the_data_whatever_the_sizes_of_recent_writes(
+    home: Home, monkeypatch: pytest.MonkeyPatch, resident_bytes, overwrite_bytes, wants_snapshot
+) -> None:
+    async def scenario() -> None:
+        store = home.start()
+        home.put(store, **{f"{number:03}": bytes(resident_bytes) for number in range(200)})
+        for _ in range(100):
+            home.put(store, hot=bytes(overwrite_bytes))
+        await home.all_synced()
+        monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
+        await asyncio.sleep(1)
+        home.put(store, hot=None)
+        await asyncio.sleep(5)
+        assert bool(_manifests(home)) == wants_snapshot
+        assert store.status()["bytes"] == 200 * (3 + resident_bytes)
         await store.close()
 
     run(scenario())

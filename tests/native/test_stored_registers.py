@@ -31,10 +31,11 @@ def history(seed, registers):
         yield stored, dict(registers.pending), list(registers.take_changed())
 
 
+@pytest.mark.parametrize("map_type", [new_map, dict])
 @pytest.mark.parametrize("seed", range(5))
-def test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python(seed):
-    in_c = Registers([new_map(), new_map()])
-    in_c.swap = module().swap_registers
+def test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python(seed, map_type):
+    in_c = Registers([map_type(), map_type()])
+    in_c.store = module().store_registers
     assert list(history(seed, in_c)) == list(history(seed, Registers([{}, {}])))
 
 
@@ -42,5 +43,5 @@ def test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python(seed)
 def test_malformed_register_update_raises_and_stores_nothing(row):
     maps = [new_map()]
     with pytest.raises((IndexError, TypeError)):
-        module().swap_registers(maps, [row], {}, {}, 1)
+        module().store_registers(maps, tuple([one] for one in (*row, None)), {}, {}, 1)
     assert not maps[0]
