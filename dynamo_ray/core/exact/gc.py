@@ -113,7 +113,8 @@ class GarbageCollector:
         extra, self._operations = REMOVALS_PER_OPERATION * self._operations, 0
         self._back_off()
         self._schedule(self._walk(scale * CHECKS_PER_STEP), timing)
-        max_checks = scale * CHECKS_PER_STEP + 2 * extra
+        # A backlog stays in the timers, where it takes less memory and is removed oldest first.
+        max_checks = max(0, scale * CHECKS_PER_STEP + 2 * extra - self._ready_to_expire())
         if due := self._acceptor.timers.pop_due(now_ms, max_checks):
             self._remover.rules.enqueue(self._acceptor, due, timing, self._queues)
         has_more = len(due) == max_checks or bool(self._unseen or self._walking[1])
@@ -135,6 +136,11 @@ class GarbageCollector:
                 out += self._remover.remove(kind, keys, nodes, now_ms)
         self._wake_ms = now_ms + pause_ms if has_more else None
         return [*out, Wake(pause_ms)] if has_more else out
+
+    def _ready_to_expire(self) -> int:
+        """Count the expired values that are queued for deletion, except in blocked partitions."""
+        ready = [id_ for id_ in self._queues if id_[1] is Garbage.EXPIRED and self._may_try(id_)]
+        return sum(len(self._queues[id_]) for id_ in ready)
 
     def _compact(self, now_ms: int) -> list[Effect]:
         """Start the tombstone compactions (compaction.py) that are due."""

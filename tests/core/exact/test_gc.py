@@ -228,3 +228,18 @@ def test_ttl_timers_survive_replacing_the_gc_implementation(stage):
     start, timers = stage.owner.acceptor.timers.ttl_start((0, b"a")), Timers()
     stage.owner.use_rules(BulkRules(), GarbageRules(), timers)
     assert start and timers.ttl_start((0, b"a")) == start and stage.owner.acceptor.timers is timers
+
+
+@pytest.mark.parametrize("down, queued", [((), 4), ((1, 2), 20)], ids=["slow", "blocked"])
+def test_backlog_of_expired_keys_fills_the_removal_queue_only_if_their_partition_has_no_quorum(
+    monkeypatch, down, queued
+):
+    """A blocked partition's keys must leave the timers, or they would hold up other partitions."""
+    monkeypatch.setattr(gc, "REMOVALS_PER_OPERATION", 0)
+    monkeypatch.setattr(gc, "REMOVALS_PER_STEP", 1)
+    monkeypatch.setattr(gc, "CHECKS_PER_STEP", 4)
+    stage = ManualStage()
+    stage.write_expired(*[b"%d" % number for number in range(20)])
+    for _ in range(10):
+        stage.collect(*down)  # the requests are not delivered, so no removal ends
+    assert stage.owner.queued_keys == queued
