@@ -1,11 +1,12 @@
 """Measures whether the removal of expired linearizable keys keeps up with writes, and its cost.
 
-    python -m benchmarks.expiry [--seconds 180] [--ttl 1 --ttl 30]
+    python -m benchmarks.expiry [--seconds 240] [--ttl 1 --ttl 30]
 
 A client writes new keys at full pace to three nodes in a child process: first without a lifetime,
 then with each lifetime, on a new cluster each time. The rates are those of the last half of each
-run, when the removal of tombstones has begun. The run without a lifetime lasts at most 60 s, to fit
-in memory. A failed write ends the benchmark.
+run. A key is removed a minute after its write, so fast and slow minutes alternate, and a fair
+sample lasts a multiple of two minutes: it then has about one removal per write. The run without a
+lifetime lasts at most 60 s, to fit in memory. A failed write ends the benchmark.
 """
 
 from __future__ import annotations
@@ -70,11 +71,13 @@ async def write(ttl_s: float | None, seconds: float) -> list[Sample]:
     return samples
 
 
-def rates(samples: Sequence[Sample]) -> tuple[float, float]:
-    """Return (writes per second, node CPU µs per write) over the second half of `samples`."""
+def rates(samples: Sequence[Sample]) -> tuple[float, float, float]:
+    """Return (writes/s, node CPU µs per write, removals per write) for a run's second half."""
     first, last = samples[len(samples) // 2], samples[-1]
     count = last.written - first.written
-    return count / (last.at_s - first.at_s), 1e6 * (last.cpu_s - first.cpu_s) / count
+    removed = max(0, count - (last.registers - first.registers))
+    cpu_us = 1e6 * (last.cpu_s - first.cpu_s)
+    return count / (last.at_s - first.at_s), cpu_us / count, removed / count
 
 
 async def run(ttls_s: Sequence[float], seconds: float) -> None:
@@ -83,11 +86,12 @@ async def run(ttls_s: Sequence[float], seconds: float) -> None:
         name = f"lifetime of {ttl_s:g} s" if ttl_s else "no lifetime"
         print(name, flush=True)
         results[name] = rates(await write(ttl_s, seconds if ttl_s else min(seconds, BASELINE_S)))
-    base_per_s, base_us = results["no lifetime"]
-    for name, (per_s, cpu_us) in results.items():
+    base_per_s, base_us, _ = results["no lifetime"]
+    for name, (per_s, cpu_us, removals) in results.items():
         print(
             f"{name}: {per_s:,.0f} writes/s ({per_s / base_per_s:.2f} of the first),"
             f" {cpu_us:.0f} µs of CPU time each, of which {1 - base_us / cpu_us:.0%} are for expiry"
+            f" ({removals:.2f} removals per write)"
         )
 
 
@@ -102,7 +106,7 @@ def main(argv: Sequence[str]) -> None:
         run_members(serve(_answer))
         return
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=180, help="run time for each lifetime")
+    parser.add_argument("--seconds", type=float, default=240, help="run time for each lifetime")
     parser.add_argument("--ttl", type=float, action="append", help="a lifetime in seconds")
     options = parser.parse_args(argv)
     uvloop.run(run(options.ttl or [1.0, 30.0], options.seconds))
