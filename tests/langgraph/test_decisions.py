@@ -9,6 +9,7 @@ from dynamo_ray.langgraph.threads import garbage, paging
 from dynamo_ray.langgraph.threads.records import (
     BlobRef,
     CheckpointEntry,
+    EntryEncoder,
     Head,
     Paged,
     WritesEntry,
@@ -142,6 +143,16 @@ def test_root_record_of_a_thread_stays_small_however_many_task_writes_are_stored
     for _ in range(300):
         head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))
         assert len(encode_head(head)) < paging.RETAINED_BYTES + 2000
+
+
+@pytest.mark.parametrize("is_unordered", [False, True])
+@pytest.mark.parametrize("is_split", [False, True])
+def test_encoded_root_record_does_not_depend_on_those_encoded_before(is_unordered, is_split):
+    empty = EMPTY._replace(is_unordered=is_unordered, has_split_values=is_split)
+    encoder = EntryEncoder()
+    for names in ("", "a", "abc", "abc", "xbc", "xbd", "xb", "b", "b" * 15, "b" * 16, ""):
+        head = grown(empty, *map(checkpoint, names))
+        assert decode_head(encode_head(head, encoder)) == head
 
 
 def piece(epoch, number, area="values"):

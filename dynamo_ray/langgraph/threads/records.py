@@ -167,11 +167,29 @@ def unpack(packed: bytes) -> Any:
     return msgpack.unpackb(packed, use_list=False, unicode_errors="surrogatepass")
 
 
-def encode_head(head: Head) -> bytes:
-    fields = *head[:-3], [_fields_of(entry) for entry in head.entries]
+class EntryEncoder:
+    """Encodes a growing list of log entries, reusing the bytes from the previous call."""
+
+    _last: tuple[tuple[Entry, ...], bytes] = (), b""  # one attribute, so it changes atomically
+
+    def encode(self, entries: tuple[Entry, ...]) -> bytes:
+        known, packed = self._last
+        if entries[: len(known)] != known:
+            known, packed = (), b""
+        packed = b"".join([packed, *map(pack, map(_fields_of, entries[len(known) :]))])
+        self._last = entries, packed
+        return packed
+
+
+def encode_head(head: Head, encoder: EntryEncoder | None = None) -> bytes:
+    # msgpack cannot embed encoded data, so one-byte Nones stand in for it and are then cut off.
+    fields = *head[:-3], [None] * len(head.entries)
     if head.has_split_values:
-        return pack((SPLIT_FORMAT, (*fields, head.is_unordered)))
-    return pack((UNORDERED_FORMAT if head.is_unordered else FORMAT, fields))
+        start, end = pack((SPLIT_FORMAT, (*fields, None)))[:-1], pack(head.is_unordered)
+    else:
+        start, end = pack((UNORDERED_FORMAT if head.is_unordered else FORMAT, fields)), b""
+    entries = (encoder or EntryEncoder()).encode(head.entries)
+    return start[: len(start) - len(head.entries)] + entries + end
 
 
 def decode_head(packed: bytes) -> Head:

@@ -12,7 +12,13 @@ from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import ThreadBusyError
 from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
 from dynamo_ray.langgraph.threads import garbage, paging
-from dynamo_ray.langgraph.threads.records import BlobRef, Head, decode_head, encode_head
+from dynamo_ray.langgraph.threads.records import (
+    BlobRef,
+    EntryEncoder,
+    Head,
+    decode_head,
+    encode_head,
+)
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.process import runtime
 
@@ -53,6 +59,7 @@ class Thread:
     ) -> None:
         self.connection, self.id, self.ttl_s = connection, thread_id, ttl_s
         self.keys = _keys_of(prefix, thread_id)
+        self._encoder = EntryEncoder()
         self._renewed = "", 0.0  # a value area, and until when its keys need no renewal
 
     def is_same(self, other: Thread) -> bool:
@@ -98,7 +105,7 @@ class Thread:
             await self._renew_data(state.head)
         if items:
             await self.store(items, head)
-        encoded = encode_head(head)
+        encoded = encode_head(head, self._encoder)
         version = await self.connection.put_if(self.keys.head, encoded, state.version, head.ttl_s)
         if version is not None:
             return State(head, version, len(encoded))
