@@ -98,6 +98,10 @@ class ExactConnection(ABC):
         versions: Mapping[bytes, int] | None = None,
     ) -> set[bytes]:
         """Write the items, conditionally if `versions` is given. Return the keys written."""
+        if len(items) == 1 and versions is None:  # only a single put takes the client's fast path
+            (item,) = items.items()
+            await self._retry(lambda: self._call("put", *item, ttl_s=ttl_s))
+            return set(items)
 
         def put(some: list[bytes]) -> Awaitable[Any]:
             conditions = None if versions is None else {key: versions[key] for key in some}

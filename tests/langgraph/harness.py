@@ -110,6 +110,12 @@ def record_requests(owner):
     return requests
 
 
+def written_keys(requests):
+    """Return the keys of the puts among `requests`, whether single or in batches."""
+    batches = [args[:1] if name == "put" else args[0] for name, args in requests if "put" in name]
+    return [key for batch in batches for key in batch]
+
+
 async def stored_keys(saver):
     return await saver._connection.keys(f"{saver._threads._prefix}/".encode())
 

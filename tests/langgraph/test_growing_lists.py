@@ -24,6 +24,7 @@ from tests.langgraph.harness import (
     step,
     stored_keys,
     twin,
+    written_keys,
 )
 
 LOG = [f"{number:04}" * 250 for number in range(100)]
@@ -62,7 +63,8 @@ def test_list_that_grows_at_every_graph_step_is_cheap_to_store_and_to_read(in_vi
         graph = chain(saver, *[node] * 60)
         await graph.ainvoke({"log": []}, on(), durability="sync")
         counts = Counter(name for name, _ in requests)
-        assert counts["put"] == 63 and counts["put_many"] <= 20
+        assert written_keys(requests).count(b"langgraph/head/t") == 63
+        assert counts["put"] + counts["put_many"] <= 63 + 20
         requests.clear()
         assert (await saver.aget(on()))["channel_values"]["log"] == LOG[:60]
         assert [name for name, _ in requests] == ["get", "get_many"]

@@ -20,6 +20,7 @@ from tests.langgraph.harness import (
     step,
     stored_keys,
     twin,
+    written_keys,
 )
 from tests.support.loopback import run
 
@@ -231,16 +232,14 @@ def test_later_write_removes_the_orphaned_data_of_a_run_that_stalled_and_crashed
             saver = await prepared(client)
 
             async def pause_and_die(request, args, send):
-                if not any(b"/value/" in key for key in args[0]):
+                if not any(b"/value/" in key for key in written_keys([(request, args)])):
                     return await send()
                 await step(saver, small=1)
                 await send()
                 raise Died
 
             paused = twin(saver)
-            intercept(
-                paused, lambda *call: pause_and_die(*call) if call[0] == "put_many" else call[2]()
-            )
+            intercept(paused, pause_and_die)
             with pytest.raises(Died):
                 await OPERATIONS["put"](paused)
             assert await leftovers(saver)

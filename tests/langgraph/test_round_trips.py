@@ -31,7 +31,8 @@ def count_requests(in_virtual_time, durability, state=Log, text="."):
         requests = record_requests(saver)
         graph = chain(saver, *[node] * STEPS, state=state)
         await graph.ainvoke({"log": []}, on(), durability=durability)
-        counts.update(name for name, _ in requests)
+        for name, (key, *_) in requests:
+            counts["put of data" if name == "put" and b"/data/" in key else name] += 1
 
     in_virtual_time(scenario)
     return counts
@@ -42,7 +43,7 @@ def count_requests(in_virtual_time, durability, state=Log, text="."):
 )
 def test_graph_step_costs_one_write_request(in_virtual_time, durability, puts):
     counts = count_requests(in_virtual_time, durability)
-    assert counts.pop("put_many", 0) <= 1  # a page
+    assert counts.pop("put of data", 0) <= 1  # a page
     assert counts == {"get": 1, "put": puts}
 
 

@@ -36,6 +36,7 @@ from tests.langgraph.harness import (
     record_requests,
     step,
     stored_keys,
+    written_keys,
 )
 
 
@@ -114,7 +115,7 @@ def test_graph_steps_do_not_rewrite_a_large_unchanged_value(saver):
     saver.put(on(), checkpoint_of(file=file, small="kept"), {"step": 0}, {})
     requests = record_requests(saver)
     graph.invoke({"step": 0}, on())
-    assert "put_many" not in kinds(requests)
+    assert all(b"/head/" in key for key in written_keys(requests))
     assert graph.get_state(on()).values == {"file": file, "small": "kept", "step": 2}
     saver.delete_thread("t")
     assert asyncio.run(stored_keys(saver)) == []

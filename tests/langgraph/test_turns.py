@@ -23,6 +23,7 @@ from tests.langgraph.harness import (
     step,
     stored_keys,
     twin,
+    written_keys,
 )
 
 
@@ -270,8 +271,7 @@ def test_no_checkpoint_expires_until_the_whole_thread_has_been_idle_for_its_ttl(
             result = await graph.ainvoke({"log": []}, on())
         assert result == {"log": ["x" * 9000, *"......"]}
         assert len(await contents(saver)) == 18
-        written = [key for name, args in requests if name == "put_many" for key in args[0]]
-        assert not [key for key in written if b"/value/" in key]
+        assert not [key for key in written_keys(requests) if b"/value/" in key]
         await asyncio.sleep(2.2)
         assert await contents(saver) == []
         await asyncio.sleep(2.2)
