@@ -78,14 +78,14 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
     VOTES + "watcher_of_a_key_is_notified_as_soon_as_the_node_accepts_a_write": [
         (EFFECTS, "PyDict_GET_SIZE(owner->touched)", "0"),
     ],
-    "test_swapped_registers.py::"
-    "test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python[0]": [
+    "test_stored_registers.py::"
+    "test_registers_are_stored_logged_and_rolled_back_alike_in_c_and_python[0-new_map]": [
+        (REGISTERS, "remove_block((Table *)map, hash_key_object(key))", "NULL"),
+        (REGISTERS, "PyBytes_GET_SIZE(state)", "0"),
         (REGISTERS, "PyDict_SetItem(pending, PyBytes_Size(key) ? key : partition, position)", "0"),
         (REGISTERS, "PyBytes_Size(key)", "0"),
         (REGISTERS, "PyBytes_Size(key)", "1"),
         (REGISTERS, "PyDict_SetItem(changed, key, partition)", "0"),
-        (REGISTERS, "PyObject_DelItem(map, key)", "0"),
-        (REGISTERS, "Py_NewRef(reg), `before`", "Py_NewRef(reg)"),
     ],
     "test_exact_fast_path.py::test_node_answers_linearizable_reads_alike_in_c_and_python": [
         ("node/exact.c", "lacks(exact->pending, to_bytes(row->key))", "1"),

@@ -20,6 +20,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
+from dynamo_ray.core.node import space
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA
 from dynamo_ray.server.node import durable_log, snapshots
@@ -594,6 +595,7 @@ def test_snapshot_is_committed_only_after_all_its_changes_are_in_the_log(
 ) -> None:
     """If the append of a change that the snapshot contains fails, the snapshot is discarded."""
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(space, "FILE_OVERHEAD", 0)
     real, copied_at = snapshots.copy_slice, list[int]()
 
     def change_and_copy(store: Any, partition: int, keys: list[bytes]) -> Any:
@@ -632,6 +634,7 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(space, "FILE_OVERHEAD", 0)
     monkeypatch.setattr(snapshots, "pause_after", lambda took_s, cpu_s, size: 5.0)
 
     async def scenario() -> None:
