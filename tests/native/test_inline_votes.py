@@ -143,8 +143,10 @@ def test_paxos_in_c_sends_and_logs_the_same_bytes_as_in_python(tmp_path, monkeyp
         async with owners(tmp_path, 2) as (one, other):
             for connection in other.server.listener.connections:
                 connection.interceptor = None  # so that Python sees the bytes
-            log, records, put_rows = one.log, [], one.exact.registers.put
-            one.exact.registers.put = lambda rows: records.append(put_rows(rows)) or records[-1]
+            log, records, apply = one.log, [], one.exact.registers.apply
+            one.exact.registers.apply = lambda updates: (
+                records.append(apply(updates)) or records[-1]
+            )
             size, position = log._size, log.position
             with (
                 counting(monkeypatch, type(one.connection), "data_received") as received,
