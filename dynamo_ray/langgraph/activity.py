@@ -21,7 +21,7 @@ from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 
-# LangGraph hands over a queued write this soon after the previous one has ended.
+# LangGraph submits a queued write this soon after the previous one has ended.
 GAP_S, GAP_ITERATIONS = 0.005, 20
 POLL_S = 0.001  # the first pause; later ones grow with the time that was waited
 PATIENCE_S = 5.0  # for one write
@@ -46,7 +46,7 @@ class Activity:
         self._callers: set[object] = set()  # asynchronous ones that have not got their result yet
         self._turns: set[asyncio.Task[None]] = set()  # those that are ending
         self._ended_at = float("-inf")
-        self.checkpoint = ""  # the id of the one that a graph has handed over last
+        self.checkpoint = ""  # the id of the one that a graph has submitted last
 
     @classmethod
     def of(cls, thread: Thread) -> Activity:

@@ -120,8 +120,8 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
 
-    @patches.wrap(Registers, "put")
-    def put(original: Any, *args: Any) -> Any:
+    @patches.wrap(Registers, "apply")
+    def apply(original: Any, *args: Any) -> Any:
         record = original(*args)
         if cluster.plan.is_mixed:
             witness_of(_current_node(cluster)).check_votes(record)

@@ -14,7 +14,7 @@ from typing import Any, Self
 from dynamo_ray.core.exact.ballots import split_register
 from dynamo_ray.core.exact.content import decode_content, expired, has_value
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.registers import Registers, Row
+from dynamo_ray.core.exact.registers import Registers, Updates
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.native.bulk_rules import CompiledBulkRules
 from dynamo_ray.sim.run import Result, Run
@@ -59,7 +59,7 @@ class ExactRun(Run):
         self._counts = Counter[str]()
         patches = self.enter_context(Patches())
         patches.wrap(CompiledBulkRules, "propose")(self._count_round)
-        patches.wrap(Registers, "put")(self._count_garbage)
+        patches.wrap(Registers, "apply")(self._count_garbage)
         return self
 
     def heal(self) -> None:
@@ -75,9 +75,8 @@ class ExactRun(Run):
         self._counts["compiled_rounds"] += bool(proposals)
         return proposals
 
-    def _count_garbage(self, put: Any, registers: Registers, rows: list[Row]) -> Any:
-        for partition, key, register in rows:
-            stored = registers.maps[partition].get(key)
+    def _count_garbage(self, apply: Any, registers: Registers, updates: Updates) -> Any:
+        for partition, key, register, stored in zip(*updates, strict=True):
             if key == META_KEY or stored is None or not (before := split_register(stored)[2]):
                 continue
             if register is None:
@@ -87,7 +86,7 @@ class ExactRun(Run):
                     self._counts["removed"] += not has_value(before)
             elif has_value(before) and not has_value(after := split_register(register)[2]):
                 self._counts["expired"] += after == expired(decode_content(before)).to_bytes()
-        return put(registers, rows)
+        return apply(registers, updates)
 
 
 def run_exact(seed: int, ladder: bool = True, **changes: Any) -> Result:
