@@ -11,8 +11,12 @@ A user's key, such as `repository/head/main`, can match a LangGraph pattern, bec
 arbitrary. Only the value then shows whose key it is. The patterns are repeated here because the
 package langgraph/ cannot be imported unless LangGraph is installed.
 
-A *composite* is an object stored in several keys: a `first_seen` set, or a LangGraph thread or
-item. Readers first read its *root* key (id, head, item) to find its *parts* (log, data, piece).
+A *composite* is an object stored in several keys. Its *root* key points to the others, its *parts*:
+
+    composite                      root                             parts
+    first_seen deduplication set   dynamo-ray:first-seen:id:NAME    dynamo-ray:first-seen:log:…
+    LangGraph thread               PREFIX/head/THREAD               PREFIX/data/…
+    LangGraph store item           PREFIX/item/…                    PREFIX/piece/…
 """
 
 from __future__ import annotations
@@ -51,7 +55,10 @@ AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.IT
 
 
 def kind_of(key: bytes) -> KeyKind | None:
-    """Classify a LangGraph, `first_seen` or Redis script key by its name; None for other keys."""
+    """Return which kind of internal record `key` names, such as a Redis script, or None.
+
+    Recognises the keys of LangGraph data, Redis scripts and the deduplication API, by name alone.
+    """
     if key.startswith(PREFIX):
         if key.startswith(ID_PREFIX):
             return KeyKind.SET_ID
@@ -120,7 +127,11 @@ def composite_of_root(key: bytes) -> bytes | None:
 
 
 def composite_of_part(key: bytes) -> bytes | None:
-    """If `key` is a non-root key of a multi-key object, return the object's id, or else None."""
+    """Return the id of the larger object of which `key` stores a piece, or None.
+
+    Some objects, such as LangGraph threads, are stored as one main key plus keys for their pieces.
+    The main key does not count as a piece.
+    """
     kind = kind_of(key)
     if kind is KeyKind.SET_LOG:
         return set_of_log(key)
@@ -131,13 +142,17 @@ def composite_of_part(key: bytes) -> bytes | None:
 
 
 def tracks_parts(root: bytes) -> bool:
-    """Return whether the key `root` is rewritten whenever data is added to its multi-key object.
+    """Return whether the header key `root` changes whenever data is added to the object it heads.
 
-    True for LangGraph threads and store items, False for `first_seen` deduplication sets.
+    Some objects are stored as a header key that points to data keys. Adding data rewrites the
+    header of a LangGraph thread or store item, but not that of a deduplication set.
     """
     return not root.startswith(ID_PREFIX)
 
 
 def is_thread_or_set(key: bytes) -> bool:
-    """Return whether `key` is the main key of a stored LangGraph thread or deduplication set."""
+    """Return whether `key` is the header of a LangGraph thread or of a set of already seen items.
+
+    Both are stored as a header key that points to data keys. The sets back the deduplication API.
+    """
     return key.startswith(ID_PREFIX) or composite_of_root(key) == key

@@ -110,9 +110,10 @@ def _name_for_json(name: Any) -> str:
 async def check_plain_write(
     client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
 ) -> bool | None:
-    """Raise CommandError if writing `value` to `key` would erase a CRDT. For a delete, pass None.
+    """Raise CommandError if writing `value` (None for a delete) to `key` would erase a CRDT.
 
-    Returns whether the key has a value. Returns None if `value` is a CRDT or the read fails.
+    Otherwise return whether the key exists, or None if the check was skipped. It is skipped if
+    `value` is itself a CRDT, or if the key cannot be read.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 

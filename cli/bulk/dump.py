@@ -76,8 +76,9 @@ async def dump(
     with either its old or its new value. A key with several concurrent values gets one row per
     value. A shared set, dict or flag gets one row.
 
-    By default, only ordinary keys are dumped, without their expiry times. With --exact, only exact
-    keys are dumped, with their version numbers and expiry times.
+    By default, only ordinary (eventually consistent) keys are dumped, without their expiry times.
+    With --exact, only exact (linearizable) keys are dumped, with their version numbers and expiry
+    times.
     """
     path = None if file == "-" else Path(file)
     if path is None:
@@ -141,7 +142,8 @@ async def _write_dump(
 ) -> int:
     """Write the keys that begin with `prefix`, and their values, to `sink`.
 
-    A full dump of ordinary keys returns roughly how many exact keys it omits. Other dumps return 0.
+    Dumps the linearizable keys if `exact` is set, and otherwise the eventually consistent ones.
+    Returns roughly how many linearizable keys were left out, or 0 if `exact` or `prefix` is set.
     """
     from dynamo_ray.admin.scan import open_reader
 

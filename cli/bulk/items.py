@@ -62,7 +62,7 @@ class Columns:
     def of_dump(self, has_exact_keys: bool) -> Columns:
         """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
 
-        Raises UsageError if the file holds exact keys but the user did not pass --exact.
+        Raises UsageError if the file holds linearizable keys but the user did not pass --exact.
         """
         if has_exact_keys and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to the `load` command")

@@ -196,9 +196,9 @@ class JsonSource(TextSource):
         yield item
 
     def _other_meaning(self, row: dict[str, Any]) -> str:
-        """Return an error message if a dotted column name changes its meaning in `row`, else "".
+        """Return an error message if `row` and earlier rows disagree on a dotted name, else "".
 
-        `a.b` means the field "a.b" in a row that has one. In other rows it means `b` nested in `a`.
+        The column `a.b` can be a field named "a.b", or `b` nested in `a`. A file must not mix both.
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))

@@ -175,9 +175,10 @@ class TextReader:
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """If `line` was cut off at the length limit, read and return the rest; otherwise "".
+        """Read the rest of a `line` cut off at the length limit, and return that rest shortened.
 
-        To save memory, each word is replaced by "x". The result only serves to find the row's end.
+        Runs of letters and digits shrink to "x" to save memory. Quotes and punctuation are kept,
+        so that a CSV parser can still find the row's end. Returns "" if nothing was cut off.
         """
         # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]

@@ -21,7 +21,13 @@ def run(
         "The clients: mixed, exact, shared, waits, first_seen or following.", default="mixed"
     ),
 ) -> None:
-    """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
+    """Simulate a cluster under faults, and check the history of its operations for consistency.
+
+    Exits with code 1 on failure. The default --workload, `mixed`, runs several kinds of client.
+    The others each test one feature: `exact` (linearizable keys), `shared` (CRDTs), `waits`
+    (waiting for a key to change), `first_seen` (deduplication) and `following` (adding and
+    replacing nodes as machines come and go).
+    """
     from dynamo_ray.sim.runs import WORKLOADS, run_workload
 
     if workload not in WORKLOADS:

@@ -54,7 +54,8 @@ async def create(
 
     The backup contains every write that W nodes acknowledged before the backup began. If W or more
     nodes do not respond, all copies of a write could be on those nodes, so the command fails with
-    exit code 4. It also fails if some exact keys cannot be read from a majority of their owners.
+    exit code 4. It also fails if some exact (linearizable) keys cannot be read from a majority of
+    their replicas.
     """
     from dynamo_ray.admin.backup import backup_in
     from dynamo_ray.admin.backup import create as write_backup

@@ -65,7 +65,10 @@ def new_name(host: str) -> str:
 
 
 def delete_name(folder: Path) -> None:
-    """If `folder` holds no node data, delete its disk name file, then the folder if empty."""
+    """Delete the file that identifies this disk to the cluster, unless `folder` holds node data.
+
+    Also deletes `folder` if that leaves it empty.
+    """
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
@@ -73,7 +76,10 @@ def delete_name(folder: Path) -> None:
 
 
 def check(folder: Path, machine: str) -> None:
-    """Raise DataDirectoryError unless the disk name saved in `folder` equals `machine`."""
+    """Raise DataDirectoryError unless the data directory `folder` belongs to `machine`.
+
+    A file in the directory records its machine's name, which reveals a wrong or unmounted disk.
+    """
     if (found := name_in(folder)) != machine:
         raise DataDirectoryError(
             f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"

@@ -260,7 +260,11 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
 
 
 def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return each actor's short status by name, without the membership entries in `known`."""
+    """Fetch a short status from each actor, and return {actor name: status}.
+
+    A status includes the actor's view of the cluster membership. To keep replies small, actors send
+    only the parts of their view that differ from the caller's view, `known`.
+    """
     digests = briefing.digests(known.to_rows())
     calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
     answers = replies(calls, timeout_s)

@@ -49,7 +49,7 @@ class FollowingLoop:
         self._failures: list[str] = []
 
     def status(self) -> dict[str, Any]:
-        """Return the `--follow-machines` section of the coordinator's status. Thread-safe."""
+        """Report progress in adding and replacing nodes as machines come and go. Thread-safe."""
         if not self._replace_after_s:
             return {"following": {}}
         journal = self._follower.journal
@@ -59,7 +59,10 @@ class FollowingLoop:
         return {"following": report | {"age_s": round(time.monotonic() - since, 1)}}
 
     def run(self) -> None:
-        """Check Ray's machines periodically, until the coordinator is stopping."""
+        """Keep adding and replacing storage nodes as machines join or leave the Ray cluster.
+
+        Polls until this coordinator stops. Only the leader acts, and only with `--follow-machines`.
+        """
         pause_s = BUSY_POLL_S
         while not self._stopping.wait(pause_s):
             began, has_acted, problem = time.thread_time(), False, ""
@@ -75,7 +78,10 @@ class FollowingLoop:
 
     @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
-        """Adapt the storage nodes to Ray's machines (leader only). Return whether nodes changed."""
+        """Add, drain or replace storage nodes as machines join or leave the Ray cluster.
+
+        Does nothing unless this coordinator is the leader. Returns whether it made a change.
+        """
         if not self._leads():
             return False
         follower, before = self._follower, self._follower.journal

@@ -1,9 +1,11 @@
-"""Restarts nodes and coordinators on their assigned machines, where Ray's own restarts cannot.
+"""Keeps storage nodes and coordinators running on their assigned machines.
 
-- In a cluster created with `spread`, actors are pinned to Ray node ids, which change whenever Ray
-  restarts on a machine. Such an actor is created anew on the Ray node that has its disk now.
-- A coordinator that failed over returns to its own machine once a storage node there answers.
-- An interrupted change of the number of coordinators is finished.
+It handles three cases that Ray's automatic actor restarts do not:
+
+- A `--spread` cluster pins its actors to Ray node ids, but a machine gets a new id whenever Ray
+  restarts on it. This module recreates the actors on the Ray node that now has their disk.
+- It moves a failed-over coordinator back to its own machine, once a storage node is up there.
+- It completes an interrupted resize of the coordinator pool.
 
 Of the coordinators that respond, the one whose name sorts first does this work. If that coordinator
 has to move, the second one moves it.
@@ -60,7 +62,11 @@ def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
 
 
 def needed(cluster: str, me: str) -> list[Repair]:
-    """Return what the coordinator `me` must do now to put members on their assigned machines."""
+    """Return the actor restarts and other repairs that the coordinator `me` is responsible for.
+
+    They bring actors back to their assigned machines after a failover or a restart of Ray, or
+    finish an interrupted resize of the coordinator pool.
+    """
     before = pool.answering_before(cluster, me, 2)
     if len(before) > 1 or is_upgrading(cluster):
         return []

@@ -116,7 +116,10 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the reachable machines that have a disk name saved in the data directory `folder`."""
+    """Return the reachable storage machines, found by looking in `folder` on each Ray node.
+
+    `folder` is the data directory. On a storage machine, it has a file with the machine's name.
+    """
     found, problems = machines_on_disks(_inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
@@ -128,11 +131,11 @@ def named_disks(folder: str) -> list[Machine]:
 def spread_machines(
     folder: str, copies: int = 0, only: Collection[str] | None = None
 ) -> list[Machine]:
-    """Return the machines that can hold the data directory `folder` of a `--spread` cluster.
+    """Return the machines that can store a multi-machine cluster's data in their local `folder`.
 
-    A machine with an unnamed disk is new. It gets a generated name, which is not saved yet.
-    `only` limits the new machines to these Ray node ids.
-    Ray's head becomes a new machine only if fewer than `copies` other machines are usable.
+    A machine is identified by a name stored in `folder`. Machines that have none yet are returned
+    with a generated name, which is not saved here. `only` limits these newcomers to the given Ray
+    node ids. Ray's head node is added only if fewer than `copies` other machines are usable.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
     unnamed = disks_to_name(_inspected(folder), copies)
@@ -146,7 +149,10 @@ def spread_machines(
 
 
 def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
-    """Try to write each new machine's name to its disk. Return all machines with a named disk."""
+    """Try to register each new machine by saving its name in its data directory, `folder`.
+
+    The name identifies the machine's data across restarts. Returns all registered machines.
+    """
     _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
     if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
         known = _disks[folder].items()
@@ -341,7 +347,11 @@ def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
 
 
 def own_machine(spread_dir: str = "") -> Machine:
-    """Return the local machine, with the name "" if it is not set up to host storage nodes."""
+    """Return the name, zone and address of the machine that this process runs on.
+
+    The name is read from a file in the data directory `spread_dir` if that is given, or else from
+    a Ray node label. It is "" if the machine has none.
+    """
     labels: Mapping[str, Any] = ray.get_runtime_context().get_node_labels()
     if not spread_dir and MACHINE not in labels:
         return Machine("", "", LOOPBACK)

@@ -31,9 +31,9 @@ _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return this member's release, protocol feature level, machine name and encryption mode.
+    """Return the release, protocol feature level, machine name and encryption mode of `actor`.
 
-    `label` is the Ray label that holds the machine's name.
+    Must run in that Ray actor's process. The machine name is read from the Ray node label `label`.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}

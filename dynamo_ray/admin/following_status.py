@@ -1,4 +1,7 @@
-"""The status of `--follow-machines`, combined from the coordinators' reports."""
+"""Combines the coordinators' reports on automatic scaling into one status.
+
+With `--follow-machines`, storage nodes are added and replaced as machines join or leave Ray.
+"""
 
 from __future__ import annotations
 

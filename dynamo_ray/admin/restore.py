@@ -172,7 +172,11 @@ class _Restorer:
         self._partition = self._bytes = 0
 
     async def run(self, reader: Reader | None = None) -> RestoreResult:
-        """Restore the keys and return the report. Overwrites if `reader` is given, else merges."""
+        """Restore the backup's keys into the cluster, and return a report.
+
+        By default, the backup is merged with the current values. To overwrite them instead, pass a
+        `reader` of the live cluster: an overwrite must read the versions that it supersedes.
+        """
         tasks: set[asyncio.Task[None]] = set()
         try:
             async for partition, saved in self._source.states():

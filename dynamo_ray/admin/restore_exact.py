@@ -113,9 +113,13 @@ class ExactRestorer:
             (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
 
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
-        """Compare the cluster's linearizable keys in a partition with the backed-up keys `saved`.
+        """Compare a partition's linearizable keys with their backup, `saved`, before a restore.
 
-        Returns the keys that a tombstone would keep from being restored (empty unless a dry run).
+        A dry run returns the keys deleted since the backup, which it needs to predict the outcome.
+        A real run returns an empty set.
+
+        Overwrite mode also counts the keys that the backup lacks. If such a key belongs to an
+        object being overwritten, such as a LangGraph thread, a real run deletes the key.
         """
         deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):

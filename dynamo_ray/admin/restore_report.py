@@ -134,7 +134,7 @@ class RestoreResult:
 
     @property
     def not_restored(self) -> int:
-        """The number of keys, including CRDT and exact keys, left without the backup's value."""
+        """The number of backed-up keys, of all types, that still differ from the backup."""
         exact = self.exact.counts.not_restored if self.exact else 0
         return self.ordinary.not_restored + self.shared.not_restored + exact
 

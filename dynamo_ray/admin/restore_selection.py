@@ -16,10 +16,10 @@ EXAMPLES = 5
 
 
 def own_prefix(key: bytes) -> bytes:
-    """Return the narrowest prefix with which to restore the linearizable `key` from a backup.
+    """Return the prefix option that a user should give to restore `key` from a backup.
 
-    If `key` names a multi-key object (a LangGraph thread or a `first_seen` deduplication set), a
-    slash is appended: the prefix `t1/` selects the thread `t1` but not `t10`.
+    For a LangGraph thread or a deduplication set, this is the key plus a slash. As a special case,
+    a restore takes `t1/` to include the key `t1`. Plain `t1` would also match `t10`.
     """
     return key + b"/" if is_thread_or_set(key) else key
 
@@ -30,7 +30,10 @@ def selects(prefix: bytes, key: bytes) -> bool:
 
 
 def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
-    """Return whether `key` is outside `prefix` but holds the column types of rows under it."""
+    """Return whether `key` is a table schema that a restore of `prefix` needs as an extra key.
+
+    That is so if the table's rows may match `prefix`, but the schema's own key does not.
+    """
     table = key.removeprefix(COLUMNS_PREFIX)
     overlaps = table != key and (table.startswith(prefix) or prefix.startswith(table))
     return overlaps and not selects(prefix, key)

@@ -87,7 +87,10 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Return the Decision for a key that the backup lacks, or None if it is deleted or expired."""
+    """Return the restore report's entry for a key that is in the cluster but not in the backup.
+
+    `held` is the key's encoded state. Returns None if the key is deleted or expired.
+    """
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):

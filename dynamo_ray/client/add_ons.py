@@ -10,7 +10,11 @@ from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 class AsyncClientAddOns(AsyncSharedValues):
-    """Adds CRDT sets, dicts and flags to AsyncClient, and guards recently used ones from `put`."""
+    """Adds CRDT sets, dicts and flags to AsyncClient.
+
+    A plain put or delete that would destroy a CRDT raises WrongTypeError. This check costs a read,
+    so it covers only the keys that this client has recently used as CRDTs.
+    """
 
 
 class ClientAddOns(SharedValues):

@@ -196,9 +196,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 
         `change` is called once. It receives None for a missing key, and can return None to delete
         the key. If the key has siblings, `resolver` first merges them into one value. The new value
-        keeps the old expiry unless `ttl_s` is given. Within one process, updates of the same key
-        take turns, each for up to 5 s. If the write times out, it is retried. With a synchronous
-        client, `change` runs in the calling thread and may use the client.
+        keeps the old expiry unless `ttl_s` is given. If the write times out, it is retried. With a
+        synchronous client, `change` runs in the calling thread and may use the client.
+
+        Within one process, updates of the same key run one at a time. If one takes more than 5 s,
+        it continues, but the next one starts without waiting for it.
 
         Raises ConflictError if the key has siblings and there is no resolver. Also raises the
         errors of `get` and `put`.

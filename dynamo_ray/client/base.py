@@ -178,9 +178,11 @@ class BaseClient:
         raise unknown
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return (options, overall time-out or None, queueing time-out) for a CRDT update.
+        """Return (batching key, total time-out, queueing time-out) for a CRDT update.
 
-        Updates can share a batch only if their options are equal. The time-outs are in seconds.
+        Updates can share a batch only if their batching keys are equal. The total time-out covers
+        the whole update, and is None unless the user set one. The queueing time-out covers only
+        the wait behind earlier updates. Both are in seconds.
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)

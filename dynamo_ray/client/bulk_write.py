@@ -61,11 +61,12 @@ class Tally:
 
     - `objects`, `bytes`: the number of items written, and the total size of their values.
     - `retried`: the number of times that an item was sent again after a temporary error.
-    - `refused`: the number of items that were invalid or could not be written.
-    - `refusals`, `failures`: the reasons, for the first 1,000 such items.
+    - `refused`: the number of items that failed for any reason, including invalid input.
+    - `left`: how many of the `refused` items had a temporary error, and are worth another run.
+    - `refusals`: printable error messages for the first 1,000 refused items.
+    - `failures`: {key: exception} for the first 1,000 keys that failed.
     - `passed`: how many items at the start of the input are finished (written, or failed
       permanently). A resumed run can skip that many.
-    - `left`: the number of items that failed with a temporary error.
     - `waits_for`: the error that currently blocks all writes, if any.
     - `stopped`: the error that aborted the bulk write, if any.
     """

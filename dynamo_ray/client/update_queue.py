@@ -123,7 +123,7 @@ class UpdateQueue:
                 self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
 
     def _grant(self, key: bytes) -> None:
-        """If the key's lock is free, give it to the first waiter. Otherwise schedule its expiry."""
+        """Give the key's lock to the first waiter or, if it is held, set a timer to revoke it."""
         if (expiry := self._expiries.pop(key, None)) is not None:
             expiry.cancel()
         waiting = self._waiting.get(key)

@@ -97,9 +97,10 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
-    """Return the value for each Dataset row that `key` produces. Normally there is one row.
+    """Return one value for each Dataset row that `key` produces. Normally there is one row.
 
-    `shared` is the number of siblings that are CRDT states.
+    `shared` is the number of CRDT states in `siblings`. More than one means that they could not be
+    merged. All siblings are then returned undecoded: one per row, or as a list if `read` says so.
     """
     if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]

@@ -130,7 +130,10 @@ def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None
 def _nodes_by_machine(
     stopped: StoredCluster, views: Mapping[str, list[Any]]
 ) -> dict[str, list[str] | None]:
-    """Return the names of the nodes to delete, by machine. None marks a machine that is done."""
+    """Map each machine to the names of the nodes whose data must be deleted from it.
+
+    The value is None if an earlier, interrupted deletion has already cleared that machine.
+    """
     nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
     if (stored := read_stored(stopped.folder)) and stored.deleting:
         return {**nodes, **stored.deleting}

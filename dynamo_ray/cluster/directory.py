@@ -126,7 +126,10 @@ def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[P
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
-    """Save `defaults` in `folder`/CLUSTER.json; return False if the cluster is not in `folder`."""
+    """Overwrite the saved cluster settings in `folder`/CLUSTER.json with the keyword arguments.
+
+    Other settings are kept. Returns False, without writing, if `folder` does not hold this cluster.
+    """
     stored = read_stored(folder)
     if stored is None or stored.config.cluster_id != cluster_id:
         return False

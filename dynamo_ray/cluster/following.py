@@ -21,7 +21,11 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return the saved configuration with `follow_machines` set for this startup."""
+    """Return `stored`, updated to say whether nodes are added and replaced as machines change.
+
+    That setting, `follow_machines`, comes from `arguments` if given. Otherwise the saved value
+    applies, unless Ray's key-value store shows that it has since been switched off.
+    """
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
@@ -30,7 +34,10 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 
 def publish(stored: StoredCluster) -> None:
-    """Write a starting cluster's `follow_machines` setting to Ray's key-value store."""
+    """Tell the coordinators whether to add and replace nodes as machines join or leave Ray.
+
+    Called at startup. They poll this setting, `follow_machines`, from Ray's key-value store.
+    """
     if stored.follow_machines or read_setting(stored.config.cluster_id):
         write_setting(stored.config.cluster_id, stored.follow_machines)
 

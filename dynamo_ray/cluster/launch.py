@@ -45,7 +45,10 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
 
 
 def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
-    """Check that the cluster can be created, then store each new machine's name on its disk."""
+    """Write a generated machine name to each new machine's disk, to recognise it after restarts.
+
+    First checks that the cluster `name` can be created, so that bad arguments leave no files.
+    """
     if any(one.is_new for one in arguments.machines):
         preparing.check_start(folder, name, arguments)
         preparing.check_writable(folder)

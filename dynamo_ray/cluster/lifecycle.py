@@ -59,8 +59,9 @@ def start(
 
     The cluster has `nodes` storage nodes (default 5) and keeps `n` copies of each key (default 3).
     Reads wait for `r` replies and writes for `w` (default 2 each). With fewer nodes, these defaults
-    shrink to fit. Node i has the zone `zones[i % len(zones)]` and the weight `weights[i]`. All of
-    these but `r` are fixed at creation, so on a restart omit them or pass the original values.
+    shrink to fit. Node i has the zone `zones[i % len(zones)]` and the weight `weights[i]`. A
+    restart can change `r`. It cannot change `nodes`, `n`, `w`, `zones` or `weights`, so omit those
+    or pass the original values.
 
     `data_dir` is the data directory (default ~/.dynamo_ray/data/NAME). The settings `durability`,
     `partitions`, `limits` and `times` are described in docs/reference/settings.md, which also says
@@ -80,9 +81,9 @@ def start(
     so to use more, set `nodes_per_machine` to a number or to "cores"; this also works on a single
     machine.
 
-    On several machines, each node has a coordinator beside it, unless `coordinators` fixes their
-    number. On a single machine, the default is 2. With `nodes_per_machine`, it is half the node
-    count, but at least 2.
+    `coordinators` sets the number of coordinators. On several machines, the default is one beside
+    each node. On a single machine, the default is two coordinators; if `nodes_per_machine` is set
+    there, it is one for every two nodes, but at least two.
 
     `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for a
     key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the

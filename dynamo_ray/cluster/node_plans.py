@@ -147,9 +147,10 @@ def spread_warning(change: Plan) -> str:
 
 
 def zone_notice(change: Plan) -> str:
-    """Return advice to add nodes to the smaller zones too, or "" if the advice does not apply.
+    """Return advice to add nodes to the smaller zones too, or "" if `change` does not call for it.
 
-    It applies when a new node would take load only from nodes in its own zone.
+    A key's replicas stay in separate zones, so a new node may relieve only its own zone. The
+    smaller zones then still limit the cluster's capacity.
     """
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}

@@ -70,7 +70,7 @@ def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: fl
 def change(
     cluster: str, given: Mapping[str, Any], force: bool, dry_run: bool, wait_s: float
 ) -> Restart:
-    """Change the settings `given` by rolling restarts, and return the plan."""
+    """Apply new settings (`given`) to a cluster with rolling restarts; return the restart plan."""
     if dry_run:
         return _plan(actors.rolling_restart.observe(cluster), given, force)[0]
     with actors.rolling_restart.upgrade_lock(cluster):

@@ -211,7 +211,11 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
-        """Save the new encryption mode, if there is one and members are `waiting` to restart."""
+        """Save the requested encryption mode in CLUSTER.json, for later starts of the cluster.
+
+        Does nothing if no mode was requested. Also does nothing if no members are `waiting` to
+        restart, because the rollout then changes nothing.
+        """
         if waiting and self._encrypt is not None:
             _save_encryption(observed, self._encrypt)
 

@@ -39,8 +39,9 @@ class Durability(Enum):
 class Limits:
     """A cluster's size limits for client requests, and its rate limits for background work.
 
-    `repair_bytes` limits anti-entropy and `transfer_bytes` limits a node's outgoing moves, both in
-    bytes per second (rule background-budget).
+    `repair_bytes` limits anti-entropy, and `transfer_bytes` limits how fast a node sends partitions
+    to their new owners. Both are in bytes per second. See the rule background-budget in
+    docs/internals/invariants.md.
     """
 
     # Size limits do not apply to data that nodes copy among themselves (rule bounded-resources).
@@ -64,10 +65,13 @@ class Times:
     """The time-outs and intervals of a cluster, in seconds.
 
     - `timeout_max_s`: the longest time-out that a caller may request.
-    - `purge_s`: how long the bytes of a value are kept after it has expired (rule dated-versions).
-    - `grace_s`: how long tombstones and expired versions are kept (rule joint-removal).
+    - `purge_s`: how long the bytes of a value are kept after it has expired.
+    - `grace_s`: how long tombstones and expired versions are kept.
     - `repair_s`: the interval between anti-entropy comparisons of each pair of owners.
     - `snapshot_s`: the interval between a node's snapshots, if its data has changed.
+
+    For `purge_s` and `grace_s`, see the rules dated-versions and joint-removal in
+    docs/internals/invariants.md.
     """
 
     timeout_s: float = 2.0

@@ -82,7 +82,10 @@ class AsyncSharedSet(_AsyncShared):
         await self.update((item,))
 
     async def update(self, *iterables: Iterable[Any]) -> None:
-        """Add the items of all iterables. Without `ttl_s`, this needs no read quorum."""
+        """Add the items of all iterables.
+
+        This needs no read quorum, unless the set was opened with a TTL (`ttl_s`).
+        """
         await self._key.apply(entries.add_items(checked_items(*iterables), self._field))
 
     async def discard(self, item: Any) -> None:
@@ -129,10 +132,12 @@ class AsyncSharedSet(_AsyncShared):
 class AsyncSharedDict(_AsyncShared):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
-    A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. An assignment reads the field and replaces the values that it
-    finds. Among concurrent assignments, a set wins, or else the latest value. Errors are the same
-    as for AsyncSharedSet.
+    A value is None, a bool, int, float, str or bytes, or a list or dict of these. A field can also
+    hold a Python `set`. Errors are the same as for AsyncSharedSet.
+
+    Changes of different fields never conflict. An assignment first reads the field, and replaces
+    the values that it finds. Concurrent assignments can therefore leave several values in a field.
+    Reads then return the newest one, except that a value of type `set` wins over other types.
     """
 
     async def read(self) -> dict[str, Any]:
@@ -184,7 +189,11 @@ class AsyncSharedFlag(_AsyncShared):
         return entries.FLAG in (await self._key.read()).entries()
 
     async def set(self) -> None:
-        """Set the flag. This needs no read quorum, unless the flag was opened with `ttl_s`."""
+        """Set the flag to true.
+
+        This normally needs only a write quorum. A flag opened with `ttl_s` also needs a read
+        quorum, because renewing the TTL reads and rewrites the flag.
+        """
         await self._key.apply(entries.SET_FLAG)
 
     async def clear(self) -> None:

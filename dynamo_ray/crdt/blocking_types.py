@@ -71,7 +71,10 @@ class _Shared(BlockingMethods):
 
 
 def _on_snapshot(name: str, read: Callable[[Any], Any] = lambda one: one) -> Callable[..., Any]:
-    """Return a method that reads the value once, and calls the method `name` of the result."""
+    """Build a method that delegates to the method `name` of a local copy of a shared set or dict.
+
+    Each call fetches a fresh copy. `read` converts each argument before it is passed on.
+    """
 
     # The mixins of collections.abc would send a request for each item instead.
     def method(self: Any, *arguments: Any) -> Any:
@@ -194,11 +197,13 @@ class SharedSet(_Shared, MutableSet[Any]):
 class SharedDict(_Shared, MutableMapping[str, Any]):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
-    A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
-    different fields never conflict. An assignment reads the field and replaces the values that it
-    finds. Among concurrent assignments, a set wins, or else the latest value. Each lookup fetches
-    the whole dict and returns a copy of the value; `read` returns all fields at once. Errors are
-    the same as for SharedSet.
+    A value is None, a bool, int, float, str or bytes, or a list or dict of these. A field can also
+    hold a Python `set`. Each lookup fetches the whole dict and returns a copy of the value; `read`
+    returns all fields at once. Errors are the same as for SharedSet.
+
+    Changes of different fields never conflict. An assignment first reads the field, and replaces
+    the values that it finds. Concurrent assignments can therefore leave several values in a field.
+    Reads then return the newest one, except that a value of type `set` wins over other types.
     """
 
     def _open(self, client: AsyncSharedValues) -> AsyncSharedDict:

@@ -1,8 +1,8 @@
-"""Queues a client's concurrent changes of each shared value, and writes them in batches.
+"""Queues a client's concurrent updates of each CRDT, and writes them in batches.
 
-A change that can start at once runs in its caller's task. The others wait, and each batch of them
-runs in a task of its own, so that it does not depend on any one caller. crdt/logic/schedule.py
-forms the batches.
+An update that need not wait for an earlier one runs in its caller's asyncio task. Each batch of
+queued updates gets a task of its own, so that cancelling one caller does not affect the others.
+crdt/logic/schedule.py forms the batches.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ class QueuedChange:
         self.deadline = runtime.monotonic() + self.patience_s
 
     def expire(self) -> None:
-        """Fail this CRDT update with a time-out error.
+        """Fail this queued CRDT update with a time-out error.
 
-        Does nothing if the update was already sent in a request that will time out soon enough.
+        An update that was already sent is left to finish if its write will end within SLACK_S
+        seconds anyway, or if the caller set no time-out.
         """
         if self.result.done():
             return
@@ -108,7 +109,11 @@ class ChangeQueue:
                 self._start(key, self._schedules[key].withdraw(change))
 
     def _ends_at(self, change: QueuedChange, since: float) -> float:
-        """Return the deadline of a queued CRDT update. Replies from the cluster can extend it."""
+        """Return the time at which a CRDT update that was queued at `since` times out.
+
+        The default time-out restarts, up to a limit, whenever the cluster answers one of the
+        client's other requests.
+        """
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)

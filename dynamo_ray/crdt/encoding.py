@@ -1,10 +1,14 @@
 """Serializes a CRDT (set, dict or flag) as a header (crdt/logic/header.py) and a msgpack body.
 
-Each entry of a CRDT has a unique id: (writer id, sequence number). The body has one row per writer,
-sorted by writer id. In a row, both lists of numbers are sorted and delta-encoded:
+Each element of a CRDT has a unique id: (writer id, sequence number). The body has one row per
+writer, sorted by writer id. A row holds:
 
-    [writer id, whether that id was in the key's vector clock,
-     bounds of the ranges of sequence numbers seen, the entries' sequence numbers, the entries]
+1. The writer id.
+2. Whether the key's vector clock listed the writer when this value was built. With this flag,
+   crdt/logic/compaction.py decides when rows can be garbage-collected.
+3. The ranges of sequence numbers seen so far, as sorted, delta-encoded bounds.
+4. The sequence numbers of the current elements, sorted and delta-encoded.
+5. Those elements, in the same order.
 """
 
 from __future__ import annotations

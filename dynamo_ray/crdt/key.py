@@ -1,12 +1,16 @@
 """Reads and edits a CRDT set, dict or flag with ordinary gets and puts of its key.
 
-    addition     put an empty value to reserve unique ids ─► overwrite it with the new entries
-    removal      get ─► put the removals, or the whole value if that is small
-    assignment   reserve ids ─► get ─► put the addition and the removal, or the whole value
+Each new entry (such as a set item) needs a unique id. A client therefore first puts an empty
+placeholder, and derives the ids from the unique version id that the store gives to that put.
 
-These deltas pile up as siblings until a client merges them (*compaction*). Clients announce the
-compaction of a large value first, so that only one performs it (crdt/logic/policy.py). With a TTL,
-every edit compacts or waits for a compaction, so that all entries expire together.
+    addition     put a placeholder ─► overwrite it with the new entries
+    removal      get ─► put the ids of the entries to remove
+    assignment   put a placeholder ─► get ─► put the field's new entries and remove its old ones
+
+These deltas pile up as siblings until a client merges them (*compaction*). A small value is
+compacted by every removal or assignment. Clients announce the compaction of a large value first, so
+that only one performs it (crdt/logic/policy.py). With a TTL, every edit compacts or waits for a
+compaction, so that all entries expire together.
 
 A retried put may be stored twice. That is harmless, because both copies hold the same entry ids.
 """
@@ -99,7 +103,10 @@ class CrdtKey(NamedTuple):
     ttl_s: float | None
 
     async def read(self) -> Value:
-        """Return the merge of the key's siblings. Raises WrongTypeError if it has another type."""
+        """Read the key's siblings, and return them merged into one CRDT.
+
+        Raises WrongTypeError if the key holds something other than a CRDT of type `self.kind`.
+        """
         self.client._opened.add(self.key)
         found = await self.client.get(self.key)
         return _checked(merge(map(decode, found.values)), self.kind)
@@ -118,7 +125,10 @@ class CrdtKey(NamedTuple):
         return await self.client._changes.apply(self, edit, size if edit.adds else 0)
 
     async def write(self, edit: Edit, budget: TimeBudget) -> Collection[Entry]:
-        """Write an edit now, bypassing the client's change queue. Return the removed entries."""
+        """Apply `edit` to the stored CRDT now, without queueing it behind the client's other edits.
+
+        Returns the entries (such as set items) that the edit removed from the CRDT.
+        """
         return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
@@ -217,7 +227,11 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return a CRDT delta that adds this edit's entries and marks its reserved ids as seen."""
+        """Return a CRDT delta that holds only the additions of this update, not its removals.
+
+        The delta's causal context covers all element ids that the update reserved. It includes the
+        unused ids, because ranges without gaps take less space.
+        """
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
@@ -260,7 +274,10 @@ class _Change:
         return await self._write(found, should_compact, must_compact)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
-        """Compute the edit from a read. Return (current CRDT, delta to write, entries removed)."""
+        """Compute how this update changes the CRDT, whose stored siblings are in `found`.
+
+        Returns (the CRDT before the update, the delta to write, the elements that it removes).
+        """
         siblings = {payload: decode(payload) for payload in found.values}
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
@@ -295,9 +312,10 @@ class _Change:
         ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
 
     async def _renew_together(self, first: Found) -> Collection[Entry]:
-        """Apply the edit to a large value with a TTL, and return the entries removed.
+        """Apply this edit to a large CRDT with a TTL, and return the items that the edit removed.
 
-        If several clients write at once, one rewrites the value to renew its TTL. The others wait.
+        Renewing the TTL means rewriting the whole CRDT, so only one of several concurrent writers
+        does it. The others store their edits as deltas, and wait until a rewrite includes them.
         """
         self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
@@ -323,9 +341,12 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait for another client to renew the CRDT's TTL in a rewrite that includes our `change`.
+        """Wait for the client that is compacting the CRDT to include our stored delta, `change`.
 
-        Returns None on success. Otherwise returns the latest read, so that the caller can renew it.
+        Compaction also renews the TTL, so one client can do that for all concurrent writers.
+
+        Returns None on success. Otherwise, for example after a timeout, returns the latest read of
+        the key, and the caller must compact the CRDT itself.
         """
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
@@ -366,7 +387,14 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Rewrite the whole edited CRDT to renew its TTL, then notify any waiting clients."""
+        """Renew the CRDT's TTL by rewriting its whole value, with the delta `change` applied.
+
+        `found` is the latest read of the key, and `compacted` is the merge of its siblings. If the
+        result is too large, the earlier read `first` is used instead.
+
+        `has_waiters` means that other clients are polling the key until the TTL is renewed. An
+        empty sibling is then written to signal success to them.
+        """
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -405,9 +433,10 @@ class _Change:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Wait for another client to merge the key's siblings.
+        """Wait for another client to merge the key's siblings, to make room for a rejected write.
 
-        Returns None if the put can be retried, or the latest read if this client should take over.
+        Returns None if the other client made progress, so that the write can be retried.
+        Otherwise returns the latest read of the key, so that this client can do the merge itself.
         """
         found = await self._get()
         state = state_of(found)

@@ -51,8 +51,8 @@ def merged_payload(payloads: Iterable[bytes]) -> bytes:
 def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return `siblings` with all CRDT states merged into a single sibling, which comes first.
 
-    The merged value may be copied to any key. The siblings are returned unchanged if one of them is
-    damaged or has a newer format, or if the merged value would be longer than `max_bytes`.
+    The merged value is self-contained, so it can be exported or copied. The siblings are returned
+    unchanged if one is damaged or has a newer format, or if the result would exceed `max_bytes`.
     """
     shared = [sibling for sibling in siblings if is_shared(sibling.value)]
     if not shared:

@@ -137,7 +137,11 @@ def _digest(key: Any) -> bytes:
 
 
 class Unfinished:
-    """Remembers the ids of failed `first_seen` calls, so that a retry counts as the same call."""
+    """Remembers the ids of failed deduplication (`first_seen`) calls, for their retries to reuse.
+
+    A failed call may already have marked its keys as seen. With a new id, its retry would wrongly
+    be told that those keys are duplicates.
+    """
 
     def __init__(self) -> None:
         self._callers: dict[object, list[bytes]] = {}  # several equal calls may have failed

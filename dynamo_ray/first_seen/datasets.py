@@ -1,10 +1,11 @@
 """`drop_seen`: removes duplicates from a Ray Dataset, and stays correct if Ray reruns tasks.
 
-    deduplicate each batch ─► shuffle and deduplicate ─► materialize ─► mark the keys as seen
+1. Duplicates within the Dataset are removed, first per batch and then by a shuffle.
+2. The rows are materialized, so that every read of the result has the same keys.
+3. `first_seen` records the keys in the cluster. Rows whose keys an earlier call saw are dropped.
 
-All tasks call `first_seen` with the same call id, so that a rerun gets the same answers. But two
-tasks with the same key would then both keep it, so a shuffle first removes such duplicates. The
-shuffled rows are materialized, so that the keys are the same each time the result is read.
+In step 3 all tasks share one call id, so that a rerun task does not take its own keys for
+duplicates. That also hides duplicates between tasks, which is why step 1 is needed.
 """
 
 from __future__ import annotations

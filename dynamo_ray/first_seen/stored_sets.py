@@ -1,9 +1,10 @@
 """Creates, checks and deletes the stored deduplication sets of `first_seen` (see logic/keys.py).
 
-A set is an append-only log, plus an id key that points to the log. A log that holds keys but has no
-id key counts as damaged, unless it is flagged as deleted (VOID). To avoid false alarms, creation
-writes an empty log with its checksum first, and the id key last. Deletion sets the flag first and
-removes it last.
+A set is stored as an append-only log, plus a separate key that points to the log. A non-empty log
+without this pointer key counts as damaged, unless it has a deletion marker.
+
+A half-created or half-deleted set must not look damaged. So creation writes an empty log before the
+pointer key. Deletion writes the marker first, and removes it last.
 """
 
 from __future__ import annotations
@@ -77,9 +78,11 @@ class StoredSet:
         return (await self._get(self._id_key)).version == id_.version
 
     async def accept_rollback(self, id_: ExactFound) -> bool:
-        """Reset the set's checksum if its data was rolled back. Return True in that case.
+        """Reset the checksum of the deduplication set's log if the log was rolled back.
 
-        A rollback (a restore or `repair accept-loss`) can leave a checksum that no longer matches.
+        A rollback (a restore or `repair accept-loss`) can drop log entries, so that the log would
+        look corrupt. `id_` is the result of reading the key that points to the log.
+        Returns True if there was a rollback.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -175,7 +178,10 @@ class StoredSet:
         await self._exact.delete(log + VOID)
 
     async def _each_log(self) -> AsyncIterator[bytes]:
-        """Yield the key prefix of every log stored for this set, including logs no longer used."""
+        """Yield the key prefix of each append-only log stored under this deduplication set's name.
+
+        A set keeps its contents in one log. Others can be left over, for example from a deletion.
+        """
         after = None
         while listed := await self._list(self._logs, after, 1):
             id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")

@@ -74,10 +74,11 @@ def position_of(head: Head) -> Position:
 
 
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
-    """Return why the run `run_id` may not write to a LangGraph thread, or None if it may.
+    """Return why the graph run `run_id` may not write to a LangGraph thread, or None if it may.
 
-    `head` is the thread's current metadata. `has_acquired` is True if the run has written before.
-    `seen` is the thread's version at the run's last read or write.
+    A run is refused if the thread was deleted or changed by another run since version `seen`, the
+    last that this run saw. `head` is the thread's current metadata. `has_acquired` is True if this
+    run has ever held the exclusive right to write, which a run takes with its first write.
     """
     # A run that never read the thread (`seen` is None) may always write.
     if head.writer == run_id or seen is None:
@@ -136,9 +137,10 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 
 
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether the run that stored the resume value `answer` may still be running.
+    """Return whether the graph invocation that resumed a LangGraph interrupt may still be running.
 
-    The run has ended if `writes` include an interrupt or error from that run or a later one.
+    `answer` is the write that stored its `Command(resume=...)` value. The invocation has ended if
+    `writes` include an interrupt or error from it or from a later invocation.
     """
     # Writes may be stored out of order, so compare their run numbers (epochs).
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
@@ -161,5 +163,8 @@ def last_stop(writes: Iterable[Write]) -> int:
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether `writes` hold an interrupt from a later run than the resume value `answer`."""
+    """Return whether the stored `Command(resume=...)` value `answer` is stale.
+
+    It is stale if `writes` show that a later run of the graph was interrupted again.
+    """
     return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

@@ -3,8 +3,9 @@
 Normally the new run wins, and the old run can no longer write. But the new run is rejected if:
 
 - the old run is alive, and has saved steps that depend on the old value; or
-- only the new value names an interrupt id. LangGraph would then keep the old value too, and wrongly
-  use it to answer the graph node's next interrupt.
+- the old run used `Command(resume=value)` and the new one uses `Command(resume={id: value})`.
+  LangGraph stores these two forms separately, so the old value would survive, and would wrongly
+  answer the graph node's next interrupt.
 """
 
 from __future__ import annotations
@@ -42,7 +43,12 @@ class OpenAnswer:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
     def refusal(self, task: Task, answers: Any) -> Refusal | None:
-        """Record the `answers` that resumed `task`. Return a reason to reject this run, or None."""
+        """Record `answers`, the `Command(resume=...)` values of `task`, and check for a conflict.
+
+        Returns the reason to reject this graph run, or None. There are two reasons:
+        - ANSWERED: an unfinished earlier run has already acted on a different resume value.
+        - MIXED: LangGraph used that earlier run's value in addition to this run's.
+        """
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
             self._is_replaced, used = True, [answers]
         else:

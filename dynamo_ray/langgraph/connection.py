@@ -87,7 +87,10 @@ class ExactConnection(ABC):
     async def get_many(
         self, keys: Iterable[bytes], size: Callable[[bytes], int] = len
     ) -> dict[bytes, ExactFound]:
-        """Return those of the keys that exist. `size` estimates the size of a key's value."""
+        """Read `keys`, and return {key: its value and version} for those that exist.
+
+        `size(key)` estimates the value's size in bytes, so that each request can be kept small.
+        """
         found = await self._many(keys, size, lambda some: self._call("get_many", some))
         return {key: one for key, one in found.items() if one.found}
 
@@ -97,7 +100,10 @@ class ExactConnection(ABC):
         ttl_s: float | None,
         versions: Mapping[bytes, int] | None = None,
     ) -> set[bytes]:
-        """Write the items, conditionally if `versions` is given. Return the keys written."""
+        """Write the items, and return the keys that were written.
+
+        With `versions`, a key is written only if its current version equals `versions[key]`.
+        """
         if len(items) == 1 and versions is None:  # only a single put takes the client's fast path
             (item,) = items.items()
             await self._retry(lambda: self._call("put", *item, ttl_s=ttl_s))
@@ -113,7 +119,10 @@ class ExactConnection(ABC):
     async def renew_many(
         self, keys: Iterable[bytes], ttl_s: float, versions: Mapping[bytes, int] | None = None
     ) -> None:
-        """Reset the TTL of the keys that still exist, conditionally if `versions` is given."""
+        """Reset the TTL of the keys that still exist.
+
+        With `versions`, a key is renewed only if its current version equals `versions[key]`.
+        """
 
         def renew(some: list[bytes]) -> Awaitable[Any]:
             conditions = None if versions is None else {key: versions[key] for key in some}
@@ -147,7 +156,11 @@ class ExactConnection(ABC):
         size: Callable[[bytes], int],
         request: Callable[[list[bytes]], Awaitable[Any]],
     ) -> dict[bytes, Any]:
-        """Call `request` on batches of keys. The results omit writes whose version check failed."""
+        """Run the bulk read or write `request` on `keys` in batches, and return {key: result}.
+
+        Transient failures are retried. If a conditional write fails its condition, that key is left
+        out of the result, and no error is raised.
+        """
         results: dict[bytes, Any] = {}
         left: list[bytes] = []
 
@@ -189,7 +202,7 @@ class ExactConnection(ABC):
 
     @abstractmethod
     def new_lock(self) -> Lock:
-        """Return a lock to be used as `async with lock:`."""
+        """Create an in-process mutex for `async with`, blocking or asyncio like this connection."""
 
     @abstractmethod
     def new_timer(self, seconds: float) -> Timer:

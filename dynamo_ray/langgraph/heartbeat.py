@@ -1,7 +1,8 @@
 """Heartbeats, by which other processes can tell that a resumed LangGraph run is still alive.
 
-They keep other runs from resuming the same interrupt with a different value. Safety does not depend
-on timing: if a live run is mistaken for dead and replaced, its next write is refused.
+A graph that has paused for user input is resumed with `Command(resume=answer)`. The heartbeats keep
+a second run from taking over with a different answer while the first is working. Safety does not
+depend on timing: if a live run is mistaken for dead and replaced, its next write is refused.
 """
 
 from __future__ import annotations

@@ -52,14 +52,20 @@ class ThreadKeys:
         return b"%b%b/renewed" % (self.data, area.encode())
 
     def pages(self, area: str, namespace: str | None = None) -> bytes:
-        """Return the key prefix of the thread's archived checkpoints, in `namespace` if given."""
+        """Return the key prefix of a LangGraph thread's pages (batches of old checkpoints).
+
+        `area` is the random path component under which the thread keeps its pages. `namespace`
+        narrows the prefix to one checkpoint namespace.
+        """
         start = b"%b%b/page/" % (self.data, area.encode())
         return start if namespace is None else start + shorten(namespace) + b"/"
 
     def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
         """Return the storage key for a batch of old checkpoints, under the prefix `area`.
 
-        `last` is the batch's highest sequence number. `so_far` summarises this and older batches.
+        The key embeds metadata, so that a search can skip batches without reading them:
+        - the range of the batch's checkpoint `ids`, and its highest sequence number, `last`;
+        - `so_far`: the batch count, highest id and highest sequence number up to this batch.
         """
         # The key describes the batch, so that a search can skip the batch without reading it.
         lowest, highest, highest_so_far = (
@@ -74,7 +80,9 @@ class ThreadKeys:
     def value(self, area: str, epoch: int, number: int) -> bytes:
         """Return the key prefix for the chunks of a large value.
 
-        `epoch` is the number of the run that wrote the value. Prefixes sort by (`epoch`, `number`).
+        `area` is the random key prefix shared by the thread's values. `epoch` is the sequence
+        number of the graph run that wrote the value, and `number` counts the large values within
+        that run. Prefixes sort by (`epoch`, `number`).
         """
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
@@ -103,7 +111,10 @@ def parse_page(key: bytes) -> Page:
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:
-    """Return the `epoch` and `number` that identify a large value, given the key of a chunk."""
+    """Parse the key of one chunk of a large value, and return the id of that value.
+
+    The id is (number of the graph run that wrote the value, the value's number within that run).
+    """
     epoch, number, _ = key.split(b"/")[-3:]
     return int(epoch), int(number)
 
@@ -145,7 +156,11 @@ def namespace_of_item(key: bytes) -> tuple[str, ...]:
 
 
 def after_items_beside(key: bytes) -> bytes:
-    """Return a key that sorts directly after all items in the same namespace as the item `key`."""
+    """Return a scan cursor that skips the remaining items in the same namespace as `key`.
+
+    Child namespaces are not skipped. Overlong keys are stored truncated and hashed, so their
+    namespace is unknown. For such a key, the cursor is `key` itself and skips nothing.
+    """
     return key if HASH_TAG in key else key.rpartition(b"/")[0] + b"/!\xff"
 
 

@@ -144,7 +144,11 @@ class GraphRun:
     def has_made(
         self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
     ) -> bool:
-        """Return whether this run created the checkpoint. False for an import or an overwrite."""
+        """Return whether the checkpoint being saved is a new one that this graph run produced.
+
+        Returns False if the caller is saving an existing checkpoint again, or copying one from
+        elsewhere, such as another checkpointer.
+        """
         if (namespace, checkpoint_id) in self._known:
             return False
         is_child = parent is not None and (namespace, parent) in self._last_reads
@@ -195,7 +199,10 @@ class GraphRun:
         return draft._replace(channels=channels)
 
     async def check_turn(self, head: Head) -> None:
-        """Raise an error if the run has lost its `saver.turn` lock, or another caller holds it."""
+        """Raise an error if this run lost the conversation's lock, or another caller holds it.
+
+        The lock is optional. Users take it with `saver.turn(thread_id)` to keep other writers out.
+        """
         if self._turn is not None:
             self._turn.check()
             # A head that has expired or was replaced has no token, but the lease still counts.
@@ -211,7 +218,9 @@ class GraphRun:
     def refuse(self, reason: Refusal) -> None:
         """Record a conflict, so that this graph run's later writes raise ThreadMovedOnError.
 
-        For `Refusal.ANSWERED` by a run in another process, they raise only if that run is alive.
+        `Refusal.ANSWERED` (another run already resumed the graph) applies only if that run is still
+        alive. For a run in another process this is not known yet, so the first write checks its
+        heartbeat.
         """
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
@@ -220,7 +229,11 @@ class GraphRun:
                 self._failure = ThreadMovedOnError(self.thread.id, reason.value)
 
     async def add_checkpoint(self, entry: CheckpointEntry, is_direct: bool) -> CheckpointEntry:
-        """Commit a checkpoint, and return it as it was stored."""
+        """Commit a checkpoint, and return its stored form, where references replace large values.
+
+        `is_direct` means that user code, not LangGraph, made the call. Such a call may succeed
+        even if another run has since written to the conversation.
+        """
         name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct)
         with self._mutex:
             # One that is put again may be its own parent, whose removal must still be noticed.
@@ -315,7 +328,11 @@ class GraphRun:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Start or stop the heartbeat, which shows that this run is still resuming an interrupt."""
+        """Start or stop the heartbeat that tells other processes that this graph run is alive.
+
+        The heartbeat keeps them from resuming the same paused graph with different input. It starts
+        when a resumed run first saves progress, and stops at the next top-level checkpoint.
+        """
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -328,7 +345,11 @@ class GraphRun:
                 )
 
     async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
-        """Try once to commit `drafts`. Return the thread's new state and the log entries stored."""
+        """Try once to append the pending entries `drafts` to a conversation's checkpoint log.
+
+        Returns the conversation's new state and the entries stored, which may be only the first
+        few. If none was stored, the caller must try again.
+        """
         appended = paging.append(self._acquired(state.head), await self._placed(state.head, drafts))
         if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
             # The head must say that this run may leave pieces behind before it writes any.
@@ -361,7 +382,11 @@ class GraphRun:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Return `drafts`, marking the first as ordered if it becomes the latest checkpoint."""
+        """Return `drafts`, with `drafts[0].is_unordered` cleared if it is the newest checkpoint.
+
+        `drafts` are log entries that await commit. `is_unordered` marks a checkpoint that may be
+        out of chronological order, such as an imported one. The input list is not modified.
+        """
         first = drafts[0]
         # Imported and overwritten checkpoints start as unordered, since they may belong earlier.
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
@@ -398,10 +423,12 @@ class GraphRun:
             raise ThreadMovedOnError(self.thread.id, reason.value)
 
     async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether `drafts` are safe to commit even though another run changed the thread.
+        """Return whether `drafts` can be committed even if this run's view of the thread is stale.
 
-        Each draft must be a task's writes, a deliberate fork from an older checkpoint, or an
-        overwrite of a checkpoint that nobody else has overwritten meanwhile.
+        Each draft must be one of these:
+        - the output of a LangGraph task;
+        - a deliberate fork from an older checkpoint;
+        - an update of an existing checkpoint that no other run has changed meanwhile.
         """
         for entry in drafts:
             if isinstance(entry, CheckpointEntry):
@@ -414,9 +441,10 @@ class GraphRun:
         return True
 
     async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
-        """Return whether each draft's parent checkpoint is still intact after any pruning.
+        """Return whether the parents of the unsaved checkpoints in `drafts` survived any pruning.
 
-        A checkpoint needs its parent for shared large values, and to rebuild each `DeltaChannel`.
+        A checkpoint needs its parent intact, because it may refer to the parent's large values, or
+        store only the changes since the parent (LangGraph's `DeltaChannel`).
         """
         for entry in drafts:
             if not isinstance(entry, CheckpointEntry) or entry.parent is None:

@@ -1,10 +1,11 @@
 """Determines which run of a graph made a checkpointer call, since LangGraph does not say.
 
-- During an invocation, the config holds LangGraph's `Runtime`. `Runtime.stream_writer` identifies
-  the invocation, and `Runtime.control` links a graph with its subgraphs.
-- A call that a running graph node makes on its own LangGraph thread belongs to that node's run.
-- Outside a graph, as in `update_state`, a read and the writes that follow it in one `contextvars`
-  context form a run, until other code in that context uses the thread.
+- During a graph invocation, the call's config holds LangGraph's `Runtime`. Its `stream_writer`
+  identifies the invocation, and its `control` links a graph with its subgraphs.
+- A call that a running graph node makes on its own conversation belongs to that node's run.
+- When no graph is running, a read-modify-write such as `update_state` counts as one run. Its calls
+  must share a `contextvars` context. The run ends when that context starts another operation on the
+  same conversation.
 - Any other call is a run by itself.
 """
 
@@ -49,7 +50,11 @@ class Invocation:
 
 @dataclass
 class Read:
-    """Remembers which run read a checkpoint outside a graph, so that later writes can join it."""
+    """The read half of a read-modify-write of a checkpoint, such as LangGraph's `update_state`.
+
+    `run` is the object that remembers which version was read. The write uses it to detect
+    concurrent changes.
+    """
 
     run: GraphRun | None  # mutable, so that any copy of a `contextvars` context can clear it
 
@@ -98,7 +103,11 @@ class Runs:
             return invocation
 
     def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
-        """Return the runs to which a checkpoint read belongs: [run], or [enclosing run, run].
+        """Return the GraphRuns (optimistic transactions) in which to record a checkpoint read.
+
+        A read by the LangGraph engine belongs to the running graph's transaction. A read by user
+        code, such as `get_state`, starts a new one. If that code is in a graph node running on
+        `thread`, both are returned, because a later write may use either. The graph's comes first.
 
         Call this, like the other methods, in the `contextvars` context of the checkpointer call.
         """
@@ -176,9 +185,9 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Forget the caller's last checkpoint read on `thread`, so that later writes start a new run.
+    """Forget the last read of the LangGraph `thread` made in this `contextvars` context.
 
-    Outside a graph, as in `update_state`, a read and the writes after it count as one graph run.
+    Later writes are then not rejected just because the thread has changed since that read.
     """
     if read := _read_of(thread):
         read.run = None

@@ -142,9 +142,14 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Tell `run` of an unfinished run's `Command(resume=...)` value, to detect conflicts.
+        """Handle a `Command(resume=...)` value that an earlier run left in checkpoint `found`.
 
-        A value that is unsafe to reuse is instead removed from `found.pending_writes`.
+        If that run may still be active, the value is saved in `run.open_answer`. A later check can
+        then detect that the two runs answered the same interrupt differently.
+
+        In two cases the value is instead deleted from `found`, so that LangGraph cannot reuse it:
+        - It answered an older interrupt.
+        - The check is needed but impossible, because `run` uses `durability="exit"`.
         """
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
@@ -281,7 +286,10 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> tuple[GraphRun, Work[RunnableConfig]]:
-        """Serialize a checkpoint now. Return its GraphRun, and a coroutine that stores it."""
+        """Serialize a checkpoint now, and prepare its write.
+
+        Returns (the GraphRun that will commit the checkpoint, a coroutine that does the commit).
+        """
         # Serializing cannot wait, because graph nodes may mutate the values.
         thread, namespace, parent = self._address(config)
         run = self._runs.for_writing(thread, config, namespace, parent, checkpoint["id"])

@@ -167,7 +167,10 @@ class Turn:
 
 
 def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None:
-    """Return the `saver.turn` lock that the caller took on the LangGraph `thread`, or None."""
+    """Return the lock that the calling code holds on the LangGraph `thread`, or None.
+
+    Applications take it using `with saver.turn(...)`, to keep other graph runs off the thread.
+    """
     for turn in (configurable.get("turn"), *_entered.get()):
         if isinstance(turn, Turn) and turn._thread.keys.turn == thread.keys.turn:
             if not turn._is_over:

@@ -47,7 +47,7 @@ class Output(Protocol):
         """Send the queued replies to the Redis client, and start the client's next commands."""
 
     def on_written(self, replies: list[Reply]) -> None:
-        """Handle the reply to a write that `begin_quick_write` has started."""
+        """Handle the reply to a single write, such as SET or INCR, that bypassed batching."""
 
     def on_bug(self, error: Exception) -> None:
         """Handle an unexpected exception that has left a command without a reply."""

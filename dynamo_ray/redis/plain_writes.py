@@ -17,7 +17,11 @@ MAX_DIGITS = 18  # so many always fit into 64 bits
 
 
 def plain_write(data: bytes, limits: Limits) -> tuple[str, bytes, WriteFields] | None:
-    """Parse one simple SET, INCR or INCRBY into (name, key, write). Return None for other input."""
+    """Parse `data` as exactly one short Redis command: SET without options, INCR or INCRBY.
+
+    Returns (command name, key, the fields of the equivalent `Write` operation), or None if the
+    input needs the general parser.
+    """
     if len(data) > SHORT_BYTES:
         return None
     write: WriteFields

@@ -62,7 +62,10 @@ def _inferred(values: list[Any]) -> ColumnType:
 
 
 def typed_array(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
-    """Return an Arrow array of type `kind`. With `is_json`, dates and bytes are given as text."""
+    """Convert `values` to an Arrow array of type `kind`.
+
+    `is_json` means that `values` came from JSON, so dates and bytes must be parsed from strings.
+    """
     name = kind[0]
     if name == "object":
         return object_column(values)

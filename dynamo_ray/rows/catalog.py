@@ -48,10 +48,14 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
 ) -> tuple[ColumnTypes, tuple[bytes, ...]]:
-    """Return the merged column types and the prefixes of the datasets with rows under `prefix`.
+    """Look up the saved schema of the rows whose keys start with `prefix`.
 
-    A dataset that was written with a longer or shorter prefix can also have such rows.
-    It is included only if it has all the columns named in `key`.
+    Returns (merged column types, key prefixes of the matching datasets). For "a/b/", the dataset
+    saved under "a/b/" matches, or failing that the nearest enclosing one, such as "a/". Nested
+    datasets, such as "a/b/c/", match too.
+
+    `key` names the primary key columns. An enclosing or nested dataset is skipped if it lacks one
+    of them, or is empty. `is_json` says whether the rows are stored as JSON.
     """
     own = COLUMNS_PREFIX + prefix
 

@@ -181,7 +181,11 @@ class ColumnReader:
         return self._then(_int96 if is_int96 else self._counts, text)
 
     def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
-        """Return a time column as raw integers, with None for null (-2**63 in fastparquet)."""
+        """Return the time column `array` as raw integers, with None for each null.
+
+        In files written by fastparquet, a stored -2**63 also becomes None. `coarse` is unused: all
+        readers share this signature, but only the one for INT96 timestamps needs that argument.
+        """
         missing = -(2**63) if self._writer.is_fastparquet else None
         return [None if n == missing else n for n in _integers(array, coarse)]
 

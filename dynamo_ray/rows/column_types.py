@@ -123,8 +123,9 @@ def is_plain(kind: ColumnType) -> bool:
 def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     """Merge two schemas into column types that can hold the rows of both `old` and `new`.
 
-    A column whose two types conflict gets the type OBJECT. For JSON rows (`is_json`), both types
-    must then be readable without a schema, or WrongTypeError is raised.
+    A column whose two types conflict gets the generic type OBJECT. For JSON rows (`is_json`), such
+    a conflict raises WrongTypeError unless JSON represents both types natively. A timestamp, for
+    example, could not be decoded once its column type is lost.
     """
     both = dict(old)
     for name, kind in new.items():

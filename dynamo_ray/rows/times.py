@@ -109,7 +109,10 @@ def period_text(ordinal: int, frequency: str) -> str:
 
 
 def rebased_days(days: int) -> int:
-    """Convert a Julian date to the Gregorian date that is written the same (days since 1970)."""
+    """Rebase a date from the Julian calendar to the Gregorian, keeping its year, month and day.
+
+    `days` and the result count days since 1970-01-01. Dates since the 1582 reform are unchanged.
+    """
     if days >= GREGORIAN_START:
         return days
     since_march = 4 * (days + 719_470) + 3  # in quarter days since March 1 of the year 0
@@ -133,7 +136,10 @@ def _offset_ns(local: datetime, zone: tzinfo) -> int:
 
 
 def parsed(text: str, kind: type) -> tuple[datetime | time | timedelta, int]:
-    """Parse `text` as the type `kind`. Return the value and the leftover nanoseconds (0 to 999)."""
+    """Parse `text` as `kind`, which is `datetime`, `time` or `timedelta`.
+
+    These types only have microsecond precision, so this returns (value, extra nanoseconds 0-999).
+    """
     rest_ns = 0
     if beyond := re.search(r"(?<=[.,]\d{6})\d+", text):
         if len(beyond[0]) > 3:

@@ -188,7 +188,10 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
 
 
 def _view(rows: Any, *known: View) -> View | None:
-    """Return a view of the gossiped `rows` that no `known` view has, or None if malformed."""
+    """Parse `rows`, a membership view received by gossip. Return None if it is malformed.
+
+    To save work, ownership and transfer entries that are already in a `known` view are left out.
+    """
     try:
         for view in known:
             rows = unknown_rows(view, rows)

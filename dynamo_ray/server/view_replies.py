@@ -25,7 +25,9 @@ class ViewReplies:
     def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
         """Return the encoded membership view and config, or () if the client's copy is current.
 
-        `buckets` is a digest of `view`. `request` is empty, or holds the hash of the client's copy.
+        This works like an HTTP ETag. `request` is empty, or holds the tag of the client's copy. The
+        current tag is computed from the config and `buckets`, a precomputed hash of `view`. It is
+        appended to the reply unless `request` is empty.
         """
         digest = blake2b(self._config_digest + buckets, digest_size=DIGEST_BYTES).digest()
         if request and request[0] == digest:

@@ -171,7 +171,10 @@ class CoordinatorHost(Host):
 
 
 class NodeObserver(Protocol):
-    """The events that a host reports to the checker of its node (checkers/witness.py)."""
+    """The interface of the checker that tracks a simulated node's data (checkers/witness.py).
+
+    The simulator calls it when the node stops or loses its data.
+    """
 
     logged: dict[bytes, bytes]
     synced: dict[bytes, bytes]

@@ -29,9 +29,10 @@ POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
 
 
 class SimRay:
-    """Simulates a Ray cluster's machines, and the coordinators' loops that add and remove nodes.
+    """Simulates Ray machines that come and go, and the membership changes that follow.
 
-    `stall_share` is the probability that the leader stalls before a step of a membership change.
+    One coordinator at a time is in charge of adding and removing storage nodes. `stall_share` is
+    the probability that it stalls before a step of such a change.
     """
 
     def __init__(self, cluster: SimCluster, stall_share: float = 0.0) -> None:

@@ -1,6 +1,7 @@
 """Types that describe damage, such as corrupt or missing files, in a node's data directory.
 
-Damage does not stop a node from starting: it loads the data that is intact (rule checked-bytes).
+Damage does not stop a node from starting: the node loads the data that is intact. See the rule
+checked-bytes in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -3,11 +3,12 @@
 Besides the cluster id and node id, the file holds what the node must remember across restarts:
 
     incarnation  the node's latest incarnation. It is saved before use, because using one twice
-                 could give two writes the same dot (rule fresh-ids)
-    doubted      the partitions that may lack acknowledged writes (rule proven-copies)
-    granted      the partition replicas that were transferred to the node, and that it promised
-                 to keep (rule synced-transfer)
+                 could give two writes the same version id
+    doubted      the partitions that may lack acknowledged writes
+    granted      the partition replicas that the node received and promised to keep
     level        the feature level that a release needs to read the directory, or 0 for any release
+
+See the rules fresh-ids, proven-copies and synced-transfer in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -118,9 +118,11 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Pass each key's last state from `scan_covered` to `on_replaced`, if it is now outdated.
+        """Call `on_replaced(key, old, current)` for each key that has changed since the snapshot.
 
-        Call this once, after replaying the log. The node uses these states to detect retried puts.
+        `old` is the key's last state in the log before the snapshot; keys without one are skipped.
+        It holds the ids of the puts that wrote it, by which the node recognises late retries.
+        Call this once, after replaying the log.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)

@@ -1,14 +1,14 @@
 """Manages the marker files through which a node's next startup learns what happened before.
 
 UNSYNCED  An fsync of the log failed, so data may be in the page cache but not on disk. The OS
-          reports that only once. A node that finds this file "doubts" all its partitions: it
-          assumes that they may lack acknowledged writes (rule proven-copies).
+          reports that only once. A node that finds this file assumes that all its partitions may
+          lack acknowledged writes (rule proven-copies in docs/internals/invariants.md).
 ENDED     The node was killed, and its watchdog process then synced the log. Without this file, a
-          node that restarts after a reboot or on another machine has to doubt all its partitions.
-          The file is valid only while the incarnation and log length that it records are current.
-VOTED     The node may have cast Paxos votes. The file is created before the first vote, in the
-          data directory and in `exact/`. A node that finds either copy but no registers has lost
-          votes. It must not act as a new node, or it could contradict its Paxos promises.
+          node that restarts after a reboot or on another machine must assume that it lost writes.
+          The file becomes invalid once the node has run again or the log's length has changed.
+VOTED     The node may have cast Paxos votes. The file is created before the first vote, both in the
+          data directory and in `exact/`. If either file exists but the Paxos state is missing, the
+          node has lost votes. It must not act as a new node, or it could break its Paxos promises.
 EARLIER   The node must keep its data readable by releases before 0.3. The file is deleted
           once all nodes run release 0.3 or later.
 """
@@ -65,8 +65,10 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record in the file ENDED that an exited node's log was fsynced, so a restart can trust it.
 
-    `synced` is the result of `sync_log`. `earlier` is the incarnation id, in hex, of the run before
-    the one that exited. The caller must lock the directory.
+    `synced` is the result of `sync_log`. The caller must lock the directory.
+
+    A node saves a new incarnation id during startup; `earlier` is the previous id, in hex. If the
+    id is unchanged, startup did not finish and the log may still be torn, so nothing is recorded.
     """
     # The sync proves nothing if the log or the incarnation has changed since. A log that is still
     # at the `earlier` incarnation is not marked either, as it may have been torn before this run.
@@ -75,7 +77,10 @@ def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
 
 
 def has_ended(disk: Disk) -> bool:
-    """Return whether the marker file ENDED shows that the log was fsynced after the node exited."""
+    """Return whether the node's watchdog process fsynced the log after the node exited.
+
+    The watchdog records this in the file `ENDED`, which counts only if the log is unchanged since.
+    """
     with suppress(StorageError):
         stored = read_checksummed(disk, ENDED)
         return bool(stored) and stored == _log_end(disk)
@@ -104,10 +109,13 @@ def has_voted(disk: Disk) -> bool:
 
 
 def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
-    """Create the marker file EARLIER if the data must stay readable by releases before 0.3.
+    """Create the marker file named "EARLIER" if releases before 0.3 may need to read the data.
 
-    `is_founder` says whether the node is one of the cluster's first nodes. Call this before opening
-    the store. Raises WriteFailedError if not even an empty file can be created.
+    That is so if such a release used the directory last. It is also so for a new node that joins an
+    existing cluster (`is_founder` is False), because the other nodes may run such a release.
+
+    Call this before opening the store. Raises WriteFailedError if not even an empty file can be
+    created.
     """
     # Either an old release used the directory last, or a new node joins nodes that may run one.
     is_used = disk.exists(identities.PATH)
@@ -126,7 +134,10 @@ def is_legacy(disk: Disk) -> bool:
 
 
 def is_legacy_joiner(disk: Disk) -> bool:
-    """Return whether this node was added to a cluster that may have nodes older than 0.3."""
+    """Return whether this node joined an existing cluster and is still in compatibility mode.
+
+    That mode lasts until all nodes are known to run release 0.3 or later.
+    """
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
     return False

@@ -1,8 +1,9 @@
 """Reads and writes the file PUTS, which keeps put ids when the log is deleted to free disk space.
 
-A node recognises a retried put by its id (rule known-outcomes), and keeps old log files to reload
-recent ids after a restart. When disk space is low, it saves the ids in this much smaller file
-instead. A damaged file is treated as empty. Older releases ignore the file.
+A node recognises a retried put by its id (rule known-outcomes in docs/internals/invariants.md). It
+keeps old log files to reload recent ids after a restart. When disk space is low, it saves the ids
+in this much smaller file instead. A damaged file is treated as empty. Older releases ignore the
+file.
 """
 
 from __future__ import annotations

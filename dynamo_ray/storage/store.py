@@ -169,9 +169,10 @@ class Store:
         return found
 
     def new_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Create a new, unique incarnation id, save it durably, and return it (rule fresh-ids).
+        """Create a new incarnation id for this node, save it durably, and return it.
 
-        `random8` is 8 random bytes for the id. This also syncs the log.
+        `random8` is 8 random bytes for the id. This also syncs the log. An id is never reused; see
+        the rule fresh-ids in docs/internals/invariants.md.
         """
         options, last = self._options, max(self.identity.incarnation, self._unsaved_incarnation)
         incarnation = identities.next_incarnation(last, now_ms, random8)
@@ -225,8 +226,9 @@ class Store:
     def append(self, records: Sequence[Record]) -> int:
         """Append all of the records to the log or none. Return the last frame's sequence number.
 
-        The records are not synced. If the write fails, this raises AppendFailedError, and the
-        caller must undo its in-memory changes and start a new incarnation (rule persist-first).
+        The records are not synced. Raises AppendFailedError if the write fails. The caller must
+        then undo its in-memory changes, and call `new_incarnation` so that their version ids are
+        never reused. See the rule persist-first in docs/internals/invariants.md.
         """
         return self.append_columns(columns_of(records)) if records else self.position
 
@@ -342,8 +344,10 @@ class Store:
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
         """Durably record that partitions were fully transferred to this node and must be kept.
 
-        `promises` is {partition: (replica index, ownership version)}. This also marks the
-        partitions as complete (rule synced-transfer).
+        The sender gives up ownership only after this (rule synced-transfer in
+        docs/internals/invariants.md). `promises` maps each partition to the (replica slot,
+        generation) that this node will own. A slot's generation increases with each change of
+        owner.
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

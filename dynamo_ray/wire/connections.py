@@ -167,9 +167,11 @@ class Connection(LendableConnection):
         return refusal
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return what C code needs to encode requests: (last call id, other side's clock in ms).
+        """Check that C code may send requests; return (last request id, peer's time in ms).
 
-        Returns None if the connection is closed, or has too many pending calls or unsent bytes.
+        C code uses these to number new requests, and to express their deadlines in the peer's
+        clock. Returns None if the connection is closed, or has too many pending requests or unsent
+        bytes.
         """
         is_busy = self._paused or self._out_bytes > self._busy_bytes
         if self.closed_by is not None or is_busy or len(self._waiting) >= self._max_in_flight:
@@ -178,9 +180,10 @@ class Connection(LendableConnection):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id, other side's clock in ms), to encode a request for `send_now`.
+        """Return (last used request id, peer's time in ms), to encode requests for `send_now`.
 
-        Returns None if the connection is closed, or if the request would have to be queued.
+        Number the requests from that id plus 1, and express their deadlines in the peer's time.
+        Returns None if the connection is closed, or if a request would have to be queued.
         """
         if self._give_back is not None:
             self.reclaim()

@@ -29,7 +29,7 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop: an InlineLoop where it is supported, and a uvloop loop elsewhere."""
+    """Return a new event loop: one with a C fast path for requests if supported, else uvloop."""
     # gevent and eventlet replace the selector and the sockets on which the InlineLoop is built.
     return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
@@ -53,9 +53,12 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
     ) -> bool:
-        """Lend `connections` to application threads while the event loop is idle.
+        """Lend `connections` to application threads, to do their own I/O while the loop sleeps.
 
-        Returns whether that succeeded. Only a `call_on_wait` callback may call this.
+        `local` is the threads' connection to the in-process coordinator. `has_calls` says whether
+        that coordinator has requests in flight.
+
+        Returns True on success. Call this only from the callback registered with `call_on_wait`.
         """
         return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
@@ -73,7 +76,10 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return inline
 
     def local_inline(self, connection: object) -> InlineConnection:
-        """Wrap a client's in-memory connection to its embedded coordinator for the C fast path."""
+        """Return a handle through which the C extension can use an in-memory `connection`.
+
+        Such a connection links a client to a coordinator in the same process, and has no socket.
+        """
         return self._wrap(self.inline_server, connection)
 
     def close_inline(self, inline: InlineConnection, fd: int) -> None:
@@ -126,9 +132,10 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return ready
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Wait for I/O, and let application threads use the event loop's sockets in the meantime.
+        """Block until an I/O event or `timeout`, lending sockets to application threads meanwhile.
 
-        Returns the time left to wait, normally 0. If no socket is lent, returns `timeout` at once.
+        Returns the timeout for the caller's next `select`: 0, as the wait is already over. If the
+        callback `on_wait` lends no sockets, this does not block, and returns `timeout` unchanged.
         """
         try:
             take_back = on_wait()

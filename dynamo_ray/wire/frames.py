@@ -71,9 +71,9 @@ class FrameReader:
     ) -> list[Message]:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
-        `take` is offered messages before they are decoded, and returns True to consume one.
-        `in_order` keeps `take` from handling a message ahead of one it declined in the same chunk.
-        Raises FrameError on invalid data.
+        The callback `take` can intercept a message before decoding, by returning True. That message
+        is neither returned nor counted. With `in_order`, interception stops at the first non-ping
+        message that this call will return, so none overtakes it. Raises FrameError on invalid data.
         """
         if self._fault:
             raise self._fault

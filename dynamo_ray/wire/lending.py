@@ -1,4 +1,7 @@
-"""Lets the C fast path use a connection's socket, in the event loop or an application thread."""
+"""Lends a connection's socket to the C extension, so that simple requests can bypass Python.
+
+The C code may run on the event loop's thread or on an application thread.
+"""
 
 from __future__ import annotations
 

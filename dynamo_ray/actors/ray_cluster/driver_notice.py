@@ -1,7 +1,7 @@
-"""Prints a message at the Ray driver on behalf of a child process of a Ray task.
+"""A helper program that lets a subprocess of a Ray task print a message at the Ray driver.
 
-The child cannot use the task's connection to Ray, and its own output may not reach the driver. So
-the child starts a new process that runs `main` (first_seen/ray_task.py).
+The subprocess cannot use the task's connection to Ray, and its output may not reach the driver.
+This program therefore opens its own connection. It is launched by first_seen/ray_task.py.
 """
 
 from __future__ import annotations

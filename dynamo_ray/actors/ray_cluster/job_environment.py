@@ -37,7 +37,10 @@ def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) ->
 
 @lru_cache(maxsize=1)
 def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
-    """Return whether the Ray nodes can import this release without these runtime_env `fields`."""
+    """Return whether this version of dynamo-ray is installed on the Ray nodes themselves.
+
+    The test imports it without the runtime_env `fields` (such as "pip") that could supply it.
+    """
 
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:

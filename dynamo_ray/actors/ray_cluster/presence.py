@@ -100,9 +100,10 @@ class Presence:
 
 
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
-    """Return the machines that could host a new storage node. Changes nothing on their disks.
+    """Return the machines that could host a new storage node, without writing to their disks.
 
-    A machine is left out if it should hold a `staying` node's disk but has not mounted it yet.
+    `staying` lists the existing nodes that will stay where they are. Their machines are skipped
+    while the data disk is not mounted, as after a reboot, to avoid mistaking them for new machines.
     """
     known = fleet.known_machines(info)
     if not info.spread_dir:
@@ -123,8 +124,8 @@ def _expected_disks(
 ) -> dict[str, set[str]]:
     """Return {Ray node id: names of the data disks that should be mounted on that Ray node}.
 
-    A disk is expected at the IP address or host name where one of `members` last used it.
-    An address or host name that matches several disks is ignored.
+    This is inferred from the IP addresses and host names at which `members` last ran. An address
+    or host name that several machines shared is ambiguous, and is ignored.
     """
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)

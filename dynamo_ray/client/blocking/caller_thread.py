@@ -24,7 +24,11 @@ T = TypeVar("T")
 
 
 class CallerThreadClient(AsyncClient):
-    """An AsyncClient with blocking requests, used to run calls like `update` in a user's thread."""
+    """An adapter that lets the blocking client reuse AsyncClient's code for calls like `update`.
+
+    Its coroutines block instead of suspending, so they run in the caller's thread without an event
+    loop. This saves two thread switches per request.
+    """
 
     def __init__(self, client: AsyncClient, blocking: BlockingClient, direct: DirectCalls) -> None:
         self.__dict__.update(client.__dict__)

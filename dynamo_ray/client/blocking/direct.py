@@ -121,10 +121,13 @@ class DirectCalls:
     def write(
         self, row: Row, options: BatchOptions, resume: Resume | None = None
     ) -> Written | None:
-        """Send a put or delete (`row`) from this thread. Return its result, or None if not sent.
+        """Send the put or delete `row` from the calling thread, and block until it has a result.
 
-        `resume` is an async callback, used only if the background loop takes over the write. It
-        receives the write's future, and must return the key's new causal context.
+        Returns None without sending if this fast path is unavailable, as when no socket is free.
+
+        After a slow reply or an error, the background event loop finishes the write. It awaits
+        `resume(future)`, if given, in place of the write's future. Either must yield the causal
+        context for the result.
         """
         context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))
@@ -160,7 +163,7 @@ class DirectCalls:
 
 
 class _Waiter:
-    """Lets a blocking caller wait for its operation after the event loop has taken it over."""
+    """Lets a thread hand its slow or failed request to the event loop and wait for the result."""
 
     def __init__(self, background: BackgroundLoop, user: User) -> None:
         self.resume: Resume | None = None
@@ -169,7 +172,7 @@ class _Waiter:
         self._user = user
 
     def __call__(self) -> asyncio.Future[Any]:
-        """Return a future for a request that the event loop takes over from a blocking caller."""
+        """Return a future through which the event loop passes a result to the blocked thread."""
         future = self._background.loop.create_future()
         self._adopted.put(self._background.adopt(future, self._user, self.resume))
         return future

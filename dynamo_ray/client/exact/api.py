@@ -115,7 +115,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Write an exact key, either unconditionally or only if a condition holds.
+        """Write a linearizable key, either unconditionally or only if a condition holds.
 
         With `if_absent=True`, the key must not exist. With `if_version`, it must have that version
         number. If the condition fails, ConditionFailedError is raised and the key is unchanged. If
@@ -367,7 +367,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncRange[bytes]:
-        """Iterate over the exact keys that begin with `prefix`, in byte order.
+        """Iterate over the linearizable keys that begin with `prefix`, in byte order.
 
         A majority of each partition's owners must reply. Expired keys are not listed. The arguments
         have the same meaning as for `client.keys`.

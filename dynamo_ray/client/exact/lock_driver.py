@@ -46,7 +46,10 @@ class LockKeys(Protocol):
 
 
 class LockDriver:
-    """Drives one use of a distributed lock in the client's event loop. Any thread may query it."""
+    """Acquires, renews and finally releases a distributed lock, in the client's event loop.
+
+    An instance serves one acquisition. Any thread may ask it whether the lock is still held.
+    """
 
     def __init__(self, key: bytes, value: bytes, terms: Terms) -> None:
         self.key = key

@@ -1,7 +1,8 @@
 """Does the I/O for `exact.wait`, which waits for a key to change (logic: core/client/waits.py).
 
-Long polls have their own connection, which closes shortly after the last wait. A shared connection
-may be lent to a blocking thread (single_requests.py), which would leave the polls' replies unread.
+Long polls have their own connection, which closes shortly after the last wait. On a shared
+connection their replies could go unread: the event loop stops reading a socket while synchronous
+calls use it directly from their own threads (single_requests.py).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """The client that called `exact.wait`. The wait ends if that client is closed."""
+    """The interface for checking whether a client was closed while waiting for a key to change."""
 
     closed: bool
 

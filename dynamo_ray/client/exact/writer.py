@@ -43,7 +43,10 @@ class ExactWriter:
     async def _write(
         self, write: ExactWrite, timeout_s: float | None, is_repeated: bool = False
     ) -> ExactResult:
-        """Write an exact key and return the outcome. Retries after a time-out if `is_repeated`."""
+        """Write a linearizable key, and return the outcome.
+
+        `is_repeated` enables retries after a time-out that leaves the outcome unknown.
+        """
         shared, in_flight, options = self._prepare(timeout_s)
         # An older release rejects a whole request if it lacks one of the operations. So those of
         # later releases, and puts that keep their expiry, are batched separately.

@@ -195,9 +195,11 @@ class Channels:
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the longest recent ping time to the zone of `channel`, for timing a failover.
+        """Return the longest recent ping time to the zone of the coordinator behind `channel`.
 
-        Returns infinity (no early failover) if the time is unknown or another channel is unhealthy.
+        Callers use it to shorten their wait before failing over to another coordinator. Returns
+        infinity, meaning "wait the full time", if the ping time is unknown. Does the same if
+        another coordinator is unhealthy, since several slow ones suggest overload, not a crash.
         """
         # If several coordinators are late, overload is more likely than a fault.
         is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
@@ -229,7 +231,10 @@ class Channels:
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
-        """Pick a lightly loaded channel. Return None unless all coordinators are healthy."""
+        """Pick a connection to a lightly loaded coordinator, for the client's fast path.
+
+        Returns None if any coordinator is unhealthy, which leaves failover to the slow path.
+        """
         for tier in () if self._unhealthy else (self._near, self._far):
             if channels := [channel for channel in tier if channel.connected]:
                 return self._by_load(channels, self._turn + 1)[0]
@@ -261,7 +266,10 @@ class Channels:
         return [best, *[one for one in ordered if one is not best]]
 
     def _spare_channels(self) -> list[Channel]:
-        """Return up to two healthy channels to fail over to, preferring channels in regular use."""
+        """Return up to two healthy, connected channels to fail over to.
+
+        Channels to the client's default coordinators come before those opened for routing by key.
+        """
         healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
         return list(islice(healthy, 2))  # the usual channels come first in `_names`
 

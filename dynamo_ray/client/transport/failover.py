@@ -59,7 +59,10 @@ class Pool(Protocol):
 
 
 def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return how long to wait for a reply before sending a ping, and then for the ping's reply."""
+    """Return the time-out in seconds for detecting an unresponsive coordinator on `channel`.
+
+    The client uses it twice: it waits this long for a reply, then pings and waits as long again.
+    """
     return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 

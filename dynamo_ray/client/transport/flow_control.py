@@ -143,9 +143,10 @@ class FlowControl:
         return max(timeout_s, MAX_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
     def overall_s(self, timeout_s: float) -> float | None:
-        """Return the overall time limit of a multi-step call such as `update`.
+        """Return the total time limit of a multi-request call such as `update`, or None for none.
 
-        Returns None if `timeout_s` is the default time-out, which limits each step separately.
+        A `timeout_s` that the user chose covers the whole call, and is returned unchanged. The
+        default time-out applies to each request separately, so it sets no total limit.
         """
         return None if self._is_default(timeout_s) else timeout_s
 
@@ -153,7 +154,10 @@ class FlowControl:
         return type(timeout_s) is DefaultTimeout or timeout_s == self.usual_s
 
     def current_s(self, timeout_s: float) -> float:
-        """Return the effective time-out: `timeout_s` if the user set it, else the cluster's."""
+        """Return `timeout_s`, or the cluster's current default if it is a `DefaultTimeout`.
+
+        That subclass of float marks a time-out that the user did not choose.
+        """
         return self.usual_s if self._is_default(timeout_s) else timeout_s
 
     def began(self, weight: int, since: float) -> float:

@@ -1,7 +1,7 @@
-"""A client's fast path for sending each operation to a coordinator on a machine that has its key.
+"""The client's fast path for key-aware routing: uses a coordinator near each key's replicas.
 
-The C extension pipelines operations one by one, because batches split over many coordinators would
-be too small to pay off. Operations are batched only once a coordinator's pipeline is full.
+Operations are pipelined rather than batched, because batches split over many coordinators would be
+too small to pay off. Batching starts only when a coordinator's pipeline is full.
 """
 
 from __future__ import annotations
@@ -55,7 +55,11 @@ class KeyedSenders:
         return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
-        """Return the C sender for `key` if blocking threads may use its socket now, else None."""
+        """Return the sender with which a synchronous call can reach `key`'s coordinator directly.
+
+        The sender bypasses the event loop, so it must have borrowed the loop's socket. If it has
+        not, return None and remember `key`, so that the loop knows which socket to lend next.
+        """
         sender = _sender_of(self._traffic.session.channels.for_key(key))
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
@@ -63,7 +67,11 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the C sender that `lent_for` last failed to provide, or None if it is unusable."""
+        """Choose a coordinator connection for blocking calls to use, bypassing the event loop.
+
+        Picks the connection that such a call most recently needed but could not get. Returns the
+        C object that sends on it, or None if the coordinator is unhealthy or not connected.
+        """
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

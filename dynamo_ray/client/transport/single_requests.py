@@ -83,7 +83,10 @@ class SingleRequests:
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
-        """Return all lent sockets to the event loop, which finishes their pending requests."""
+        """Take back the sockets that synchronous calls use directly to bypass the event loop.
+
+        The loop then finishes any requests pending on them.
+        """
         for connection in tuple(self._channels):
             connection.reclaim()
 

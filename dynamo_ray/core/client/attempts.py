@@ -1,11 +1,12 @@
 """Client-side failover: sends a request to one coordinator after another until one answers.
 
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
-is tried in parallel. Resending a put is safe, because nodes recognise its put id.
+is tried in parallel.
 
-A put's unflagged first attempt may succeed after a retry was sent. The client then sends the put
-once more, flagged as a retry, which makes the nodes record its id. Without that record, the delayed
-retry could show up as a new write (rule one-event in docs/internals/invariants.md).
+Nodes deduplicate puts by id, but keep the id for long only if the put is flagged as a retry. If the
+original put succeeds while a retry is still in transit, that retry could arrive after the id is
+forgotten, and bring back an overwritten value. In that case only, the client at once repeats the
+put with the flag, so that the id is kept. See the rule one-event in docs/internals/invariants.md.
 
 Retries are limited, so that they do not multiply the load during an outage:
 
@@ -185,7 +186,11 @@ class Attempts(Generic[C]):
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _lacks_mark(self, request: ClientRequest | None) -> bool:
-        """True if `request` is a put with no retry flag, and another coordinator got a retry."""
+        """Return whether `request` is an original put that was also retried at another coordinator.
+
+        The replicas must then be told to remember the put's id. Otherwise they could mistake a
+        long-delayed retry for a new write.
+        """
         if not isinstance(request, ClientPut) or request.options.again:
             return False
         is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]

@@ -14,12 +14,13 @@ R = TypeVar("R")
 class BatchPolicy(NamedTuple):
     """The rules for how long to hold back queued operations, so that they form larger batches.
 
-    After a reply to k operations, the queue waits for k new ones, as callers often send more.
+    Callers often send again as soon as they get a reply. So after a reply, the queue briefly waits
+    to reach a target size: its current length plus the number of operations just answered.
 
     max_in_flight  sending pauses while this many requests are in flight
     max_fresh      sending also pauses while this many recent requests are in flight
-    fresh_s        how long a request is recent; a hung node delays other keys only this long
-    gathered       the batch sizes worth waiting for; a batch of the largest size does not wait
+    fresh_s        how many seconds a request counts as recent
+    gathered       the range of target sizes: a smaller target means no wait, a larger one is capped
     gather_share   the longest wait after a reply, as a fraction of that request's duration
     max_gather_s   the longest wait after a reply, in seconds
     """

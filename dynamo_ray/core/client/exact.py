@@ -1,17 +1,17 @@
-"""Client logic for exact (linearizable) keys: builds requests, and makes retries safe.
+"""Client logic for linearizable keys: builds requests, and makes retries safe.
 
-    begin ─► request ─► on_reply ─┬─ a result, or a failure that is final ─► end
-      ▲         ▲                 │
-      │         └── same id ──────┤ the outcome is unknown
-      └── end ───── new id ───────┘ `may_retry`: the write was not applied
+Each write has a timestamped operation id, which a key's replicas apply at most once. Requests also
+tell the replicas which writes have finished, so that they can forget those ids.
 
-A key's replicas apply each operation id at most once. To avoid applying a write twice, a retry gets
-a new id only if the write was refused (rule known-outcomes). Each request tells the replicas which
-operations have finished, so that they can forget those ids.
+The id for a retry depends on how the write failed:
 
-The Python client's requests cross the network, so after a temporary refusal it resends the same ids
-(attempts.py), and takes new ids only if their timestamps were refused. The deduplication call
-`first_seen` may repeat any write, because its writes are idempotent.
+- Outcome unknown: the same id, or the write could be applied twice. Only idempotent writes, such as
+  those of the deduplication API `first_seen`, may take a new one.
+- Temporarily refused: a new id is safe only if the write was sent just once. The Python client
+  keeps the id, because it may have sent the write to several coordinators.
+- Refused because the id's timestamp is too old or too far ahead: a new id, with a corrected time.
+
+See the rule known-outcomes in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ def read_request(keys: Sequence[bytes], kind: int = Kind.GET) -> ClientExact:
 
 
 class ExactClient:
-    """Builds requests for linearizable writes, with timestamped ids that identify retries.
+    """Builds requests for linearizable writes, each with a timestamped id for deduplication.
 
-    By default, the timestamps follow the cluster's time, as reported in replies. With
-    `keeps_own_time` they follow the local clock. Servers use that option because a client with a
-    wrong clock can skew the cluster's time, which would change when values and tombstones expire.
+    Replicas refuse ids that are too old, so timestamps are adjusted to the cluster's time, as
+    reported in replies. With `keeps_own_time` they follow the local clock instead, so that wrong
+    clocks elsewhere cannot affect when this client's values expire.
 
-    Replicas remember the ids to detect duplicates. With `reports_ended`, requests tell them which
-    ids to forget. Otherwise each id is kept until it expires, which suits rarely rewritten keys.
+    With `reports_ended`, requests tell replicas which writes have finished, so that they can
+    forget those ids early.
     """
 
     def __init__(
@@ -90,7 +90,11 @@ class ExactClient:
         return self._usual
 
     def on_time(self, wall_ms: int) -> None:
-        """With `keeps_own_time`, switch to a new client id if the local clock has jumped back."""
+        """Switch to a new client id if the local clock, `wall_ms`, has jumped back.
+
+        Operation ids contain timestamps, which must not decrease under one client id. Applies only
+        if this client was configured to take those timestamps from the local clock.
+        """
         if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
             # One client's ids must not go back in time, so continue as another client.
             seed = self._usual.client + wall_ms.to_bytes(8, "big")
@@ -100,7 +104,8 @@ class ExactClient:
     def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
         """Return `count` new operation ids. Call `end(ids)` once the writes will not be resent.
 
-        With `is_corrected`, the ids carry the cluster's time even if `keeps_own_time` is set.
+        Each id contains a timestamp based on `wall_ms`. `is_corrected` adjusts it by the clock
+        offset learned from replies, even in a client configured to trust its local clock.
         """
         return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
 
@@ -132,7 +137,11 @@ class ExactClient:
     def start(
         self, writes: Sequence[ExactWrite], wall_ms: int, is_corrected: bool = False
     ) -> ClientExact:
-        """Build a request for writes that will never be resent. Pass its reply to `finish`."""
+        """Build a request that gives each write a new operation id. Pass its reply to `finish`.
+
+        The caller must send it only once. With `is_corrected`, the ids are timestamped with the
+        cluster's time even if this client normally uses its local clock.
+        """
         ids = self.begin(len(writes), wall_ms, is_corrected)
         return self.request((*zip(*writes, strict=True), ids))
 

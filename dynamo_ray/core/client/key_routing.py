@@ -15,7 +15,7 @@ from dynamo_ray.core.membership.ring import NodeId, Ring
 def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
     """Return, for each partition, the name of the coordinator to send its keys to.
 
-    Prefers a coordinator on a replica's machine, ideally that of the replica that gets puts first.
+    Prefers a coordinator on a replica's machine, trying the replicas in preference list order.
     """
     beside = _beside(ring, coordinators)
     anywhere = [one.name for one in coordinators]

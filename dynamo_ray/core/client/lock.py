@@ -1,8 +1,10 @@
-"""The state machine of a lock's holder. A lock is a linearizable key with a TTL.
+"""The client-side state machine of a distributed lock, which is a linearizable key with a TTL.
 
-The state machine issues one request at a time. Every write is conditional, either on the key's
-absence or on a version that was seen with this holder's value, so it cannot touch another holder's
-lock. The lease runs from when the last confirmed write was issued (rule lock-ends-first).
+The key's value identifies the holder. The client sends one request at a time. Each write is a
+compare-and-set that succeeds only if the lock is free or is this client's own.
+
+The client times its lease from when it sent the last successful write, so it gives up the lock
+before the key expires. See the rule lock-ends-first in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -47,7 +47,10 @@ class ConcurrencyLimit:
 
     @property
     def light_room(self) -> int:
-        """The request bytes that can be added while staying below half the concurrency limit."""
+        """The number of request bytes that can still be admitted while the load stays light.
+
+        The load is light while the bytes in flight are below half of their limit.
+        """
         return (self.size - 1) // 2 - self.in_progress
 
     @property

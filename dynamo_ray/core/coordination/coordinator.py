@@ -58,10 +58,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
-        """Return how much work the C fast path may accept from `client` without consulting Python.
+        """Return how many requests, keys and bytes the C fast path may admit from `client`.
 
-        The amount is too small to affect admission control or fairness between clients, so the C
-        code need not report each request. It reports only totals, to `on_inline_ended`.
+        The fast path bypasses Python's admission control, and enforces these limits instead.
+        `exact_weight` is the byte limit for linearizable writes.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):

@@ -135,7 +135,10 @@ class FairQueue:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return a request's size `weight` plus the estimated bytes of the values it will read."""
+        """Estimate a request's cost in bytes, including the values that it will read.
+
+        `weight` is the size of the request itself, and `reads` is the number of keys to read.
+        """
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:

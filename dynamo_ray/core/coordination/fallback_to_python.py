@@ -37,13 +37,17 @@ class FastPathRequest:
 class Allowance(NamedTuple):
     """The admission control limits of a coordinator's C fast path.
 
-    weight          the most bytes in all clients' unanswered requests; small requests are exempt
-    exact_weight    the separate byte limit of linearizable writes, which never count as small
-    requests        the most unanswered requests of all clients
-    small_weight    a request counts as small up to this many bytes per key
-    small_keys      the most keys in one client's small requests
-    all_small_keys  the same for all clients together; only multi-key requests wait at this limit
-    backlog_keys    the most keys in the queue of waiting small requests
+    A request is *small* if it has at most `small_weight` bytes per key and fits in its client's
+    quota of `small_keys` keys, in flight or queued. Linearizable writes are never small.
+
+    A request that exceeds a limit below falls back to Python. A small request from a remote client
+    is queued in a backlog instead, if that has room.
+
+    requests        the most requests in flight, over all clients
+    weight          the most bytes in flight, not counting small requests or linearizable writes
+    exact_weight    the most bytes in flight in linearizable writes
+    all_small_keys  the most keys in flight in small requests; single-key requests are exempt
+    backlog_keys    the most keys in the backlog
     """
 
     weight: int

@@ -33,10 +33,11 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
-        """Record the versions that a node created for a batch of puts. `w` is the write quorum.
+        """Prepare to replicate the versions that a node created for a batch of puts.
 
-        `may_repeat` means that another node may also have applied the puts.
-        Returns True if the versions were changed here, so that the node's own copies are outdated.
+        `w` is the write quorum. `may_repeat` means that a second node may have applied the puts.
+        In that case, or on a retry, deduplication markers are added to the versions. Returns True
+        if this changed any version, which must then also be sent back to the node that created it.
         """
         # A put that may be minted twice gets a mark in its vector clock, to identify duplicates.
         states, self._contexts = minted.states, minted.clocks

@@ -21,8 +21,8 @@ from dynamo_ray.core.messages.unions import DataRequest
 class NodeCall(NamedTuple):
     """A request that a coordinator sent to a node.
 
-    `send` is the original message, and `part` is what this node was sent. They differ if a ring
-    change redirected the message or split it. After a split, `combined` collects all the replies.
+    `send` is the request as first planned. `part` has the actual destination and keys, which a ring
+    change can alter. If the keys were split among several nodes, `combined` collects their replies.
     """
 
     send: Send[DataRequest]
@@ -138,7 +138,7 @@ def calls_of(
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
-    """Return the nodes that `sent` is addressed to, directly or through hinted handoff."""
+    """Return the recipients of the messages `sent`, plus the intended owners of hinted writes."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -203,7 +203,10 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
-        """Add to `weight` the bytes that `reads` reads by this client are expected to return."""
+        """Estimate a request's cost in bytes, including the values that it will read.
+
+        `weight` is the size of the request itself, and `reads` is the number of keys to read.
+        """
         return self._fairness.weight(client, weight, reads)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:
@@ -343,7 +346,10 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Send a queued request's next group of keys. Return the bytes to charge to its client."""
+        """Send a queued request's next group of keys; return its cost in bytes for fair queueing.
+
+        `is_light` marks a small request that skips the queue, and costs 0.
+        """
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))

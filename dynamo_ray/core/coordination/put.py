@@ -5,7 +5,8 @@ overloaded, a stand-in (fallback replica) gets its copy (Dynamo §4.5, §4.6); i
 owner is retried until the deadline. A *strict* put counts only owners towards W, and tries owners
 that are suspected to be down only if the others are too few.
 
-If an unsuccessful put may have been applied, it is reported as "unknown" (rule known-outcomes).
+If an unsuccessful put may have been applied, it is reported as "unknown". See the rule
+known-outcomes in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -104,7 +105,8 @@ class Put:
     def on_split(self, node: bytes) -> bool:
         """Handle `node`'s reply that the batch's keys no longer have the same preference list.
 
-        Returns True if no other node is still applying the puts. Only then may the batch be split.
+        Returns whether the batch may be split and resent now. It may not while a hedged attempt is
+        pending at another node, because applying the puts twice would create siblings.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -208,7 +210,7 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
-        """Count the healthy owners, plus the fallback replicas a sloppy put can use to reach W."""
+        """Count the healthy owners. For a sloppy quorum, top up to W with healthy fallbacks."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
@@ -296,9 +298,9 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Reuse fallback replicas that are no longer needed, for owners that still lack the put.
+        """Ask idle fallback replicas to store hints for the owners that still lack the put.
 
-        A fallback replica is free once both it and the owner that it covered have stored the put.
+        A fallback replica is idle once both it and the owner that it covered have acknowledged.
         """
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []

@@ -96,10 +96,12 @@ class PutRequest(RowResults):
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return new batches that retry the refused puts of `group`, preferably at another node.
+        """Return new batches that retry the puts that a node refused in the batch `group`.
 
-        The other puts' results are recorded as final. Nodes in `slow` are tried last.
-        If all of the puts were refused, or none, does nothing and returns [].
+        That node and the nodes in `slow` are tried last. The other puts' results become final.
+
+        Does nothing and returns [] if no put was refused, or if all were. The caller then reports
+        `outcome` as it is. Each retry is thus smaller than the last, which prevents endless loops.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

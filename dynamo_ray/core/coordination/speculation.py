@@ -63,7 +63,11 @@ class Speculation:
         return min(DEFAULT_P99_S, 2 * round_trip_s)
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
-        """Return (seconds for `node` to start a put, seconds until another node is asked too)."""
+        """Return two time limits for a put, in seconds from sending it to `node`.
+
+        After the first, `node` must drop the put unless it has started it. After the second, which
+        adds time for the reply, the coordinator may hedge by sending the put to another node.
+        """
         # A slow ping leaves the node's clock reading early by as much, and with it the deadline.
         usual_s = max(self.p99_s(node), min(DEFAULT_P99_S, self._round_trips_s.get(node, 0.0)))
         begin_s = max(QUICK_WAIT_S if self.is_quick else MIN_WAIT_S, 2 * usual_s)

@@ -48,7 +48,10 @@ class Lag:
     lags: Sequence[float]
 
     def of(self, latency_ms: float) -> float:
-        """Estimate the ms until reads at this node see a write that was acked in `latency_ms`."""
+        """Estimate the ms from sending a write to this node until reads there see it.
+
+        `latency_ms` is the time from sending that write until the node acknowledged it.
+        """
         # Assume that a write is at the same quantile of the lags as of the latencies.
         rank = bisect_left(self.merges, latency_ms) * QUANTILES // len(self.merges)
         return min(latency_ms, self.lags[min(rank, QUANTILES - 1)])
@@ -142,10 +145,10 @@ class Probes:
         self._reads: dict[str, list[tuple[float, bool]]] = {}
 
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
-        """Record the timings of one test write and one test read, to estimate staleness.
+        """Record the timings of one staleness probe: a test value written and then read back.
 
-        `copies` (the writes) and `reads` each hold one call per replica. `copies[0]` must be the
-        write that created the version.
+        `copies` has the write call to each replica, and `reads` the read call to each replica.
+        `copies` must start with the replica that was written first.
         """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}

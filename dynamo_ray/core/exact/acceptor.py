@@ -1,7 +1,8 @@
 """The CASPaxos acceptor for linearizable keys.
 
 The acceptor refuses to vote if it may have lost earlier votes on the partition, or if it disagrees
-with the proposer about the partition's acceptor ids.
+with the proposer about who the partition's acceptors are. A replica that has lost its state counts
+as a new acceptor.
 
 To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
 promise, and keeps the promises themselves in memory. After a restart it treats that limit as
@@ -152,7 +153,8 @@ class Acceptor:
     def effective_meta(self, partition: int) -> PartitionMeta:
         """Return a partition's Paxos metadata, updated to say whether this node may vote now.
 
-        A node that is new, or has just received the replica, may vote before its log says so.
+        The stored metadata can lag behind: a node that is new, or has just received the partition,
+        is allowed to vote even before its status as a voter has been written to disk.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -178,7 +180,11 @@ class Acceptor:
         return meta
 
     def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
-        """Restore a partition's Paxos promises after a restart or a transfer."""
+        """Treat the ballot `meta.reserved` as promised for every key of the partition.
+
+        That ballot is a durable upper bound on the Paxos promises that were held only in memory,
+        so this honours them after a restart or a transfer.
+        """
         # Only an upper bound of the promises was logged, so promise that ballot for all keys.
         self.least_promised[partition] = max(
             meta.reserved, self.least_promised.get(partition, NO_BALLOT)
@@ -297,10 +303,13 @@ class Acceptor:
     def age_ms(
         self, partition: int, key: bytes, content: bytes, now_ms: int, is_new: bool = False
     ) -> int:
-        """Return the ms since this node first saw the write that set a value's lifetime (TTL).
+        """Return how many ms of a key's TTL have elapsed, or 0 if it has no TTL.
 
-        `content` is the key's encoded content, and `is_new` says that it is being accepted now.
-        Returns 0 if the value has no lifetime.
+        `content` is the key's encoded value and metadata. The TTL runs from when this node first
+        saw the write that set it; pass `is_new` if that write is being accepted now.
+
+        After a restart or transfer, a TTL set by a Redis command is estimated from the wall clock.
+        Any other TTL starts over, because it may guard a lock and must not end early.
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
@@ -325,7 +334,11 @@ class Acceptor:
         return first is not None and first[2]
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """If the start time of a key's TTL is only an estimate, raise it to at least `seen_ms`."""
+        """Move the estimated start of a key's TTL to `seen_ms`, if that is later.
+
+        `seen_ms` is the start according to a quorum read. Does nothing if this node observed the
+        start itself, rather than estimating it after a restart or transfer.
+        """
         since, estimated_ms, is_estimate = self.timers.ttl_start(place) or (b"", 0, False)
         if is_estimate:
             self.timers.start_ttl(place, (since, max(estimated_ms, seen_ms), True))

@@ -1,16 +1,18 @@
 """Recovers an acceptor's Paxos state (its votes) after its node or disk was lost.
 
-The recovering acceptor takes a new acceptor id, and copies each key's Paxos state from enough other
-owners to overlap with every majority. Those owners first store the new id, so that delayed votes of
-the lost node no longer count. The acceptor then logs the state and starts to vote.
-
-A node with an outdated ring could try to recover a replica that it no longer owns, and its new id
-would lock out the real owner. So the id goes first to a healthy acceptor, which stores it only if
-both agree on the owners. This check is skipped if N = 1 or an operator has accepted data loss.
+1. The recovering acceptor takes a new acceptor id.
+2. It registers the id with one healthy acceptor, which checks that both agree on who owns the
+   partition. The check stops a former owner with an outdated ring from displacing the real one.
+   It is skipped if N = 1 or an operator has accepted data loss.
+3. It copies each key's Paxos state from enough other owners to overlap with every majority. Each
+   stores the new id before replying, so that delayed votes of the lost node no longer count.
+4. It logs the state and starts to vote.
 
 If too many other owners have lost their state too, recovery waits until an operator accepts the
-data loss, and then merges what remains. With N = 1 it needs no operator, and uses copies left over
-from transfers (spare_votes.py). See the rule one-vote-history in docs/internals/invariants.md.
+data loss, and then merges what remains. With N = 1 it needs no operator, and uses any backup that
+another node kept when the partition moved (spare_votes.py).
+
+See the rule one-vote-history in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -73,10 +75,11 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Recover Paxos state from the copies that other nodes kept after transfers (N = 1).
+        """Recover a partition's Paxos state from the leftover copies on its former owners.
 
-        Skips outdated copies, which could revive deleted keys. A copy is outdated if its garbage
-        collection watermark is behind another copy's, or behind this node's (`own`).
+        Such copies are used only with replication factor 1, where there is no other replica to ask.
+        Outdated copies are skipped, as they could revive deleted keys. A copy is outdated if its
+        garbage collection watermark is behind another copy's, or behind this node's (`own`).
         """
         watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
         for watermark, spare in zip(watermarks, self.spares, strict=True):

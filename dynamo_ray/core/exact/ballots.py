@@ -46,7 +46,11 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes) -> bytes:
-    """Give the `index`-th Paxos acceptor a new, greater id, and return the updated `ids`."""
+    """Return `ids` with a new id for the `index`-th Paxos acceptor, which has lost its state.
+
+    Ballots begin with the acceptor ids. The new id is greater than the old one, so that new ballots
+    outrank those from before the loss. `suffix` is 8 bytes that make the id unique.
+    """
     (number,) = NUMBER.unpack_from(acceptor_id_of(ids, index))
     start = ACCEPTOR_ID_BYTES * index
     return ids[:start] + NUMBER.pack(number + 1) + suffix + ids[start + ACCEPTOR_ID_BYTES :]

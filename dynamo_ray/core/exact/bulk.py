@@ -1,12 +1,15 @@
 """Batched Paxos: commits all writes of a request with one Accept message to each replica.
 
-A batch (*bulk round*) skips the prepare phase, so it holds only writes for which that is safe
-(bulk_rules.py). Other operations get a full Paxos round per key (`Proposer`). A batch also falls
-back to full rounds if it is refused or times out, or if the replicas change.
+The proposer is itself a replica. It skips the prepare phase, and computes each new value from its
+own copy. That is safe in two cases (bulk_rules.py):
 
-Without promises from a majority, the proposer computes the new value from its own copy, which may
-be stale. So it accepts that value only after another replica has. Otherwise a stale value could get
-the highest ballot, and a later prepare would lose an acknowledged write.
+- A majority already promised the ballot during the key's previous write.
+- N <= 3, so the proposer and any other replica form a majority. The proposer picks a new ballot,
+  and the other replica accepts only if it has no newer copy. The proposer must accept last, or a
+  value computed from a stale copy could replace an acknowledged write.
+
+Other operations get a full Paxos round per key (`Proposer`). A batch (*bulk round*) also falls back
+to full rounds if it is refused or times out, or if the replicas change.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ Skipping is safe with two kinds of ballot:
 - *Prepared*: a majority promised the ballot along with the key's previous write.
 - *Conditional* (only if N <= 3, where two replicas are a majority): the proposer prepares only at
   its own replica, and sends the ballot last accepted there (the *base*) with the new value. Another
-  replica promises and accepts in one step, but only if a prepare at both replicas would have
-  succeeded and found nothing later than the base.
+  replica promises and accepts in one step, after two checks: the new ballot must be higher than
+  any it has promised, and it must not have accepted a ballot higher than the base.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -74,10 +74,10 @@ class BulkRules:
     def propose(
         self, acceptor: Acceptor, message: Operate, rows: Sequence[int], state: ProposerState
     ) -> list[Proposal]:
-        """Build Paxos proposals for those writes of a batch that can skip the prepare phase.
+        """Build Paxos proposals for those writes of a batch that can safely skip the prepare phase.
 
-        `rows` selects writes from `message`, at most one per key. If a majority has not promised
-        a key's ballot in advance, the local `acceptor` promises a new one.
+        `rows` selects writes from `message`, at most one per key. New values are computed from the
+        local `acceptor`'s state. Writes that get no proposal need a full Paxos round.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:
@@ -122,7 +122,11 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """True if a new key's `content` is safe even if the key was once garbage-collected."""
+    """Return whether `content` is safe to store under a key that may have been garbage-collected.
+
+    The new record must have a higher version than any collected key of the partition. It must also
+    make replicas refuse late retries of the writes to those keys.
+    """
     new = decode_content(content)
     # Its version must exceed those of all collected keys. It must reject retries of their writes.
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id

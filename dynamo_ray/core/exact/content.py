@@ -141,12 +141,15 @@ def lifetime_of(content: bytes) -> tuple[int, bytes]:
 
 
 def has_no_margin(content: bytes) -> bool:
-    """Return whether an encoded value expires on time, without a margin for clock drift."""
+    """Return whether an encoded value's TTL ends without a safety margin for clock drift."""
     return bool(content) and content[0] > HAS_VALUE
 
 
 def is_over(ttl_ms: int, has_no_margin: bool, age_ms: int) -> bool:
-    """Return whether a value's TTL has run out at the age `age_ms`."""
+    """Return whether a value's TTL has run out at the age `age_ms`; a TTL of 0 never does.
+
+    The TTL is extended by a safety margin for clock drift, unless `has_no_margin` is set.
+    """
     return ttl_ms > 0 and age_ms >= lifetime_end_ms(ttl_ms, has_no_margin)
 
 
@@ -277,7 +280,10 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
 
 
 def pruned(content: Content) -> Content:
-    """Return `content` without the ids (kept to detect retries) of finished or old writes."""
+    """Return a key's record, `content`, with finished and old writes dropped from its history.
+
+    The history lists the ids of recent writes, so that retries can be detected.
+    """
     if len(content.done) <= ENTRY.size:
         return content
     rows = list(ENTRY_TIMES.iter_unpack(content.done))

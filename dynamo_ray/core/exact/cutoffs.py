@@ -1,6 +1,8 @@
-"""Runs compactions on a node: removes tombstones of linearizable keys while a replica is down.
+"""Runs compactions, which remove tombstones of linearizable keys even while a replica is down.
 
-A compaction (compaction.py) replaces a partition's tombstones with one Paxos ballot, the *cutoff*.
+A compaction (compaction.py) stores one Paxos ballot per partition, the *cutoff*. Any absent key
+then counts as deleted at that ballot, so individual tombstones are no longer needed.
+
 Older releases ignore cutoffs, and could revive the deleted keys. So a node compacts only after all
 nodes support cutoffs, and it has marked its data directory so that older releases refuse it.
 """
@@ -50,7 +52,10 @@ class Compactor:
 
     @property
     def is_wanted(self) -> bool:
-        """True if compaction (tombstone removal with an owner down) is needed but not enabled."""
+        """Whether this node needs tombstone compaction, but has not enabled it yet.
+
+        Normal tombstone removal needs all replicas. Compaction is the fallback while one is down.
+        """
         return not self.is_enabled and (self._is_asked or bool(self._acceptor.cutoffs))
 
     def on_ring(self, ring: Ring) -> None:

@@ -1,18 +1,14 @@
 """Schedules garbage collection of linearizable keys: expired values, tombstones, Paxos promises.
 
-    changed key ──► index by due time ──► queue of its partition ──► `Remover`
-    (or one found at startup, or after a transfer)
-
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
-no longer be retried. A value without a TTL is in no index, and costs nothing.
+no longer be retried. For small values, a busy node postpones the first step and does both together,
+which saves a Paxos round.
 
-A busy node keeps a small expired value until one Paxos round can remove the key entirely. Keys are
-batched by partition, because each removal also logs the partition's metadata.
+Keys that are due go to `Remover` in batches per partition, because each removal also logs the
+partition's metadata. The batches grow with the client load, to keep up with writes.
 
-The partition's first reachable owner does this work. The others step in later, in case it lacks the
-key or has failed. If an owner stays unavailable, compaction.py removes tombstones without it.
-
-Collection runs in small batches, which grow with the client load to keep up with writes.
+The partition's first reachable owner does this work. The other owners wait longer, and then collect
+whatever it missed. If an owner stays unavailable, compaction.py removes tombstones without it.
 """
 
 from __future__ import annotations
@@ -193,7 +189,7 @@ class GarbageCollector:
         return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
 
     def _walk(self, most: int) -> Keys:
-        """Continue the scan of all stored keys for garbage, and return up to `most` of them."""
+        """Return the next stored keys to check for garbage, up to `most`, resuming the scan."""
         batch: Keys = {}
         while most and (self._walking[1] or self._unseen):
             if not self._walking[1]:
@@ -230,7 +226,11 @@ class GarbageCollector:
         return {partition: ranks[ring.owners(partition)] for partition in owned}
 
     def _dequeue(self, kind: Garbage, most: int) -> dict[tuple[bytes, ...], Keys]:
-        """Dequeue up to `most` keys, grouped by their owners. Skip partitions that must wait."""
+        """Dequeue up to `most` keys to garbage-collect, grouped by their replica sets.
+
+        Skips a partition while it is backing off after a failure, too few of its replicas are
+        reachable, or this node cannot vote in its Paxos rounds.
+        """
         groups: dict[tuple[bytes, ...], Keys] = defaultdict(dict)
         for id_ in [id_ for id_ in self._queues if id_[1] is kind]:
             if most == 0:

@@ -49,7 +49,7 @@ class Garbage(IntEnum):
 
 
 class Timing(NamedTuple):
-    """The inputs from which a node computes when to garbage-collect a key."""
+    """The current time, node load and delays that determine when keys are garbage-collected."""
 
     now_ms: int
     old_before_ms: int  # a tombstone is due if its key's last write was before this wall time
@@ -74,7 +74,7 @@ class Tombstones(NamedTuple):
     written_ms: list[int]
 
     def where(self, flags: Sequence[bool]) -> Tombstones:
-        """Return a batch of only those proposals `i` for which `flags[i]` is true."""
+        """Return a copy of this batch with only the tombstones whose entry in `flags` is true."""
         return Tombstones._make([*compress(column, flags)] for column in self)
 
 
@@ -93,7 +93,7 @@ class GarbageRules:
                 acceptor.timers.unschedule(place)
 
     def enqueue(self, acceptor: Acceptor, keys: Keys, timing: Timing, queues: Queues) -> None:
-        """Queue keys whose timers have fired for removal, or reschedule them if it is too early."""
+        """Queue the `keys` that are due for garbage collection, and reschedule those due later."""
         now_ms = timing.now_ms
         for place in zip(keys.values(), keys, strict=True):
             if found := _examine(acceptor, place, timing):
@@ -106,8 +106,9 @@ class GarbageRules:
     def expire(self, acceptor: Acceptor, keys: Keys, conditional: bytes, now_ms: int) -> Tombstones:
         """Return Paxos proposals that replace expired values with tombstones.
 
-        A value counts as expired only if its whole TTL has passed on this node's own timer. The
-        proposals skip the prepare phase (bulk_rules.py); `conditional` is their ballots' suffix.
+        A value counts as expired only if its whole TTL has passed on this node's own timer.
+        `conditional` is the ballot to propose with (counter and node id). The proposals skip the
+        prepare phase, so a replica accepts them only if it has no newer value (bulk_rules.py).
         """
         proposals = Tombstones([], [], [], [], [], [])
         for place in zip(keys.values(), keys, strict=True):

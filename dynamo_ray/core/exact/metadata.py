@@ -1,14 +1,14 @@
 """The Paxos metadata that a node stores for each of its partitions of linearizable keys.
 
-    acceptor_ids  the ids of the partition's acceptors, as far as this node knows them
-    voting_as     the (replica, ownership version, acceptor id) for which this node has the complete
-                  Paxos state, or b"" if there is none
-    watermark     the greatest promised ballot, operation id and version of garbage-collected keys
-    reserved      an upper limit for the ballots that the node promised without logging them
-    cutoff        a ballot that replaces tombstones: a key missing from this node is treated as
-                  if it had been deleted with this ballot (compaction.py)
-
-The node may vote in Paxos only while `voting_as` matches the replica that the ring assigns to it.
+acceptor_ids  the ids of the partition's acceptors, as far as this node knows them; an acceptor
+              takes a new id whenever it loses its Paxos state
+voting_as     identifies the replica whose complete Paxos state this node holds, or is b"";
+              the node may vote only while this matches its current assignment in the ring
+watermark     the highest version, operation id and promised ballot of all garbage-collected
+              keys; a key that is created again continues from these
+reserved      an upper limit for the ballots that the node promised without logging them
+cutoff        the ballot at which a key missing from this node counts as deleted, so that an
+              older value on another replica cannot come back (compaction.py)
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ COMMITTED = 2  # a transfer's target has the votes, but may not use them until i
 
 
 class Watermark(NamedTuple):
-    """The highest promised ballot, operation id and version of garbage-collected linearizable keys.
+    """The highest version, operation id and promised ballot among garbage-collected keys.
 
-    New keys start from these values, so a key that is deleted and recreated never reuses old ones.
+    New linearizable keys start from these three values, so a key that is deleted and recreated
+    never reuses old ones.
     """
 
     promised: bytes = NO_BALLOT
@@ -79,10 +80,13 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
-        """Return metadata that lets this node vote in Paxos for `slot`, a replica it now owns.
+        """Return metadata that lets this node vote in Paxos for a replica after a ring change.
 
-        `generation` is the replica's new ownership version. `index` is its place in the owner list.
-        Returns `self` if this node lacks the replica's Paxos state.
+        The node must already have the replica's state, as its previous owner or from a transfer.
+        If it does not, returns `self` unchanged.
+
+        `slot` is the replica's ring-wide id, and `generation` the version of its assignment.
+        `index` (0 to N - 1) says which of the partition's replicas it is.
         """
         # The state is here if the node had it in the previous generation, or got it in a transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
@@ -93,9 +97,9 @@ class PartitionMeta(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return metadata that stops this node voting in Paxos if its replica has moved away.
+        """Return this metadata with the right to vote revoked, if node `me`'s replica has moved.
 
-        `me` is this node's id. `slots` maps each replica to its owner and ownership version.
+        Otherwise return `self`. `slots` gives the current owner of each replica.
         """
         if self.voting_as:
             _, slot, generation = SLOT.unpack_from(self.voting_as)

@@ -108,7 +108,10 @@ class ExactOwner:
         return self._gc.queued_keys
 
     def use_rules(self, bulk: BulkRules, garbage: GarbageRules, timers: Timers) -> None:
-        """Switch to the C implementation of the per-key rules, and to its (empty) `timers`."""
+        """Switch batched Paxos writes and garbage collection to their C implementations.
+
+        `timers` takes over the keys' TTL and garbage collection timers. It must be empty.
+        """
         self.acceptor.timers.copy_to(timers)
         self.proposer.rules, self._remover.rules, self.acceptor.timers = bulk, garbage, timers
 

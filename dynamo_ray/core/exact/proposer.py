@@ -91,9 +91,10 @@ class PaxosRound:
 
     @property
     def refuses_proposed_write(self) -> bool:
-        """True if this round rejects a write that was already sent to acceptors in a past round.
+        """Whether a write that was proposed in an earlier Paxos round now fails its condition.
 
-        The round must then run its accept phase, or the rejected write could still commit later.
+        An acceptor may still hold the earlier proposal, which could commit later. To supersede it,
+        this round must run its accept phase even if the key's value is unchanged.
         """
         results = self.results
         return any(one.is_proposed and got.outcome is not Outcome.DONE for one, got, _ in results)
@@ -236,10 +237,10 @@ class Proposer:
         return place in self._rounds
 
     def take_prepared(self, place: KeyRef, accepted: bytes, ids: bytes) -> bytes:
-        """Remove and return a ballot with which a key's next write can skip the prepare phase.
+        """Pop the cached ballot that lets a key's next write skip the Paxos prepare phase.
 
-        Returns NO_BALLOT if there is no valid advance promise from a majority. A promise becomes
-        invalid when the key's `accepted` ballot or the partition's acceptor `ids` change.
+        A majority promised this ballot during the key's previous write. Returns NO_BALLOT if there
+        is no usable one, as when the key's `accepted` ballot or its acceptors (`ids`) have changed.
         """
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry
@@ -465,9 +466,9 @@ class Proposer:
 
 
 def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
-    """Return the value with the highest ballot in the acceptors' replies, and its age in ms.
+    """Return the value with the highest ballot in `votes`, and how many ms of its TTL have elapsed.
 
-    A reply omits the value if the proposer already has it as `own_content`.
+    An acceptor's vote omits the value if the proposer already has it as `own_content`.
     """
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]

@@ -107,22 +107,30 @@ class Remover:
         """A tombstone may be removed if the key's last write was before this wall time."""
 
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
-        """Return and clear the results of the removals that have finished since the last call.
+        """Return and clear the results of the garbage collection done since the last call.
 
-        Each (partition, kind of garbage) maps to True if all of its removals failed.
+        Results are grouped by (partition, kind of garbage), where a kind is e.g. expired values or
+        tombstones. A group maps to True if every attempt to remove its garbage failed.
         """
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes
 
     def take_repaired(self) -> list[tuple[int, bytes, bool]]:
-        """Return and clear (partition, key, succeeded) for each key that `repair` has finished."""
+        """Return and clear the results of the Paxos rounds that reconciled diverged replicas.
+
+        Each result is (partition, key, succeeded), for a key that was passed to `repair`.
+        """
         repaired, self._repaired = self._repaired, []
         return repaired
 
     def repair(
         self, partition: int, ids: bytes, cutoff: bytes, nodes: list[bytes], keys: list[bytes]
     ) -> list[Effect]:
-        """Start Paxos rounds that give all `nodes` the same content for each of `keys`."""
+        """Start Paxos rounds that bring all `nodes` up to the latest accepted value of each key.
+
+        `ids` are the partition's acceptor ids. A key is skipped if every node has accepted it with
+        a ballot of at least `cutoff`.
+        """
         self._cutoffs[partition] = cutoff
         items: list[Item] = []
         for key in keys:
@@ -140,7 +148,10 @@ class Remover:
         self.in_flight.clear()
 
     def remove(self, kind: Garbage, keys: Keys, nodes: list[bytes], now_ms: int) -> list[Effect]:
-        """Start removing `keys`, all garbage of one `kind`. `nodes` are the reachable owners."""
+        """Start garbage-collecting `keys`, whose reachable owners are `nodes`.
+
+        `kind` says what the keys hold: expired values, tombstones or unused Paxos promises.
+        """
         acceptor, proposer, out = self._acceptor, self._proposer, list[Effect]()
         if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             message = Forget(list(keys), list(keys.values()), [NO_BALLOT] * len(keys))
@@ -202,9 +213,13 @@ class Remover:
         return [Send(node, accept) for node in others]
 
     def _vote_too(self, expiry: ExpiryRound, following: bytes) -> list[Effect]:
-        """Accept proposed tombstones on this node, now that another replica has accepted them.
+        """Cast this node's Paxos vote for the tombstones that another replica has just accepted.
 
-        Keys that the other replica refused start again with a Paxos prepare.
+        The two votes form a majority. This node must vote second: it skipped the prepare phase, so
+        only the other replica's vote shows that the keys have no newer writes.
+
+        Keys that the other replica refused start again with a prepare. `following` is the ballot
+        to promise for the keys' next write.
         """
         disputed = [self._own_item(partition, key) for key, partition in expiry.refused.items()]
         out = self._prepare(expiry, disputed)
@@ -245,7 +260,11 @@ class Remover:
     def _first_steps(
         self, kind: Garbage, places: list[KeyRef], now_ms: int
     ) -> dict[PaxosPhase, list[Item]]:
-        """Group keys by the Paxos phase that starts their garbage collection."""
+        """Group keys by the first step needed to garbage-collect them.
+
+        An old tombstone starts with a read of the replicas. An expired value starts with a Paxos
+        prepare, or with an accept if a ballot is already promised. Other keys are rescheduled.
+        """
         acceptor, proposer = self._acceptor, self._proposer
         reads, prepares, accepts = list[Item](), list[Item](), list[Item]()
         suffix = proposer.next_ballot(b"")
@@ -379,7 +398,11 @@ class Remover:
             self._release(batch.kind, _keys_of(items), has_failed)
 
     def _release(self, kind: Garbage, keys: Keys, has_failed: bool) -> None:
-        """Give keys whose Paxos round has ended back to the garbage collector."""
+        """Record that the Paxos round to garbage-collect `keys` has ended.
+
+        The garbage collector then checks the keys again, and reschedules any that are still
+        garbage.
+        """
         for key in keys:
             del self._running[key]
         self.in_flight[kind] -= len(keys)

@@ -76,8 +76,8 @@ class PendingOperation:
     def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
         """Record the operation's result. Return the request's reply if it is now complete.
 
-        `left_ms` is the value's remaining TTL. The reply tells the client to use operation ids
-        above `forgotten`, because the key refuses older ones.
+        `left_ms` is the value's remaining TTL. Operation ids up to `forgotten` are too old to be
+        deduplicated, so the reply tells the client to use later ids.
         """
         if self.is_finished:
             return []

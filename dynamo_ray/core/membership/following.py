@@ -4,9 +4,10 @@ One coordinator leads. In each round it compares the ring with Ray's machines, s
 in a journal, and then acts on them. Each action is repeated until its result is observed, so a
 round can be interrupted anywhere.
 
-A new node owns no partitions, so it is harmless if Ray starts it late. Only a running node can
-replace a lost one. If no unused node is available, a temporary node starts on a machine already in
-use. It rebuilds the lost node's data, transfers that data to other nodes, and is then removed.
+Ray may take arbitrarily long to start a node. So a new node joins without partitions, and a lost
+node is replaced only by a spare that is already running. If there is no spare, a temporary one is
+started on a machine already in use. It rebuilds the lost node's data, transfers that data to other
+nodes, and is then removed.
 """
 
 from __future__ import annotations
@@ -116,7 +117,10 @@ class Follower:
         )
 
     def renewed(self) -> Journal:
-        """Return the journal that this coordinator must save to become or remain the leader."""
+        """Return the next version of the autoscaler's state, naming this coordinator as leader.
+
+        Saving it acquires or renews the right to make the cluster's autoscaling decisions.
+        """
         journal = self.journal
         if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
             journal = replace(journal, must_balance=True)
@@ -134,8 +138,9 @@ class Follower:
     ) -> tuple[Journal | None, list[FollowerEffect]]:
         """Decide which nodes to add, drain or replace, given the observed cluster state `seen`.
 
-        `problems` has the error messages from the last round's effects.
-        Return (journal or None, effects). Save the journal before running the effects.
+        Return (journal, effects). The journal records the node changes in progress; save it before
+        running the effects. It is None if this coordinator may be cut off and should let another
+        lead. `problems` has the error messages from the last round's effects.
         """
         starting = self.journal.starting
         gone = filter(seen.is_gone, [*seen.members.values(), *starting])
@@ -162,7 +167,10 @@ def _temporary(seen: Observation) -> list[NodeId]:
 
 
 def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
-    """Yield advice for the operator on each machine that lacks its disk and each drained node."""
+    """Yield messages that tell the operator why a machine or node is unused, and how to fix that.
+
+    A machine is reported if its former data disk is missing. A node is reported if it was drained.
+    """
     for machine in sorted(seen.without_disk):
         yield (
             f"a machine gets no node, because it has the address or host name of {machine} but not"
@@ -353,7 +361,10 @@ class _Round:
                 self._waiting.append(f"{one.name} is removed once it has handed over its data")
 
     def _remove_unstarted_node(self) -> None:
-        """Remove a temporary replacement node that failed to start and is no longer needed."""
+        """Remove a node that was added only to rebuild a dead node's data, but never started.
+
+        Does nothing while a node on a lost machine still awaits replacement.
+        """
         if self.journal.ending or any(map(self._seen.is_gone, self._seen.missing)):
             return
         for one in self.journal.starting:
@@ -411,7 +422,11 @@ class _Round:
         return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
-        """Return an unused node to replace `lost`, or None. May start a temporary node for this."""
+        """Return a spare node to replace the dead node `lost`, or None if no spare is ready.
+
+        If there is no suitable spare, this may request a temporary one on a machine already in use.
+        A temporary spare exists only to rebuild the lost data and pass it on to the other nodes.
+        """
         seen, ring = self._seen, self._seen.placement.ring
         temporary = [one for one in self._emptying() if seen.stays(one.machine)]
         spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))

@@ -15,10 +15,11 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Choose a new node for each replica in `slots`, and return {index in `Ring.slots`: node}.
+    """Choose new nodes for partition replicas whose machines are about to shut down.
 
-    Each chosen node is up, and its machine has no other copy of the partition.
-    Partitions with fewer than W live copies are skipped.
+    `slots` are the ids of those replicas. Returns {replica id: new node}. Each chosen node is up,
+    and its machine has no other copy of the partition. Partitions with fewer than W live copies
+    are skipped.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

@@ -4,10 +4,11 @@
     dynamo-ray/zone=a            its failure zone (default: the label ray.io/availability-zone)
     dynamo-ray/address=10.1.2.3  the address that members listen on (default: that of the Ray node)
 
-A Ray node without the machine label holds no data. Each storage node is tied to a machine name
-permanently, because Ray node ids change on every restart and addresses may change too.
+Only named machines hold data. The name normally comes from the label. A cluster created with the
+`--spread` option names its machines automatically instead, and saves each name on the data disk.
 
-A cluster created with `spread` needs no labels, because its machines' names are on their disks.
+Each storage node is tied to a machine name permanently, because Ray node ids change on every
+restart and addresses may change too.
 """
 
 from __future__ import annotations
@@ -40,7 +41,11 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """A Ray node's view of its data directory: the machine name stored there, or an error."""
+    """The result of inspecting the data directory on one Ray node.
+
+    `name` is an id saved in the directory, by which the cluster finds the data after Ray restarts.
+    `problem` says why the directory is unusable, if it is.
+    """
 
     name: str = ""
     identity: str = ""  # equal for Ray nodes that see the same directory on the same host
@@ -91,7 +96,9 @@ def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Mach
 
 
 def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
-    """Return the Ray nodes whose disks must be given a machine name, so that they can hold data.
+    """Return the Ray nodes that should store data, but whose disks have not been named yet.
+
+    A disk's name is a generated id, by which its data can be found after Ray node ids change.
 
     Ray's head node is avoided, because no storage node or coordinator can be restarted while it is
     down. It is included only if there are fewer than `copies` other usable machines.
@@ -103,10 +110,11 @@ def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
 
 
 def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list[str]]:
-    """Return the machines whose names are stored on the Ray nodes' disks, and a list of warnings.
+    """Return the storage machines among `ray_nodes`, and a list of warnings.
 
-    Ray nodes that share a directory on one host are one machine. A disk is skipped with a warning
-    if it is unusable, or if another disk has the same name.
+    Each machine keeps its name in a file on its data disk. Ray nodes that share a data directory on
+    one host are one machine. A machine is skipped with a warning if its disk is unusable, or if
+    another machine claims the same name.
     """
     named: dict[str, list[RayNode]] = {}
     found, problems = [], []

@@ -58,8 +58,8 @@ def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict
     """Return the default coordinators for these storage nodes, as {name: machine}.
 
     A multi-machine cluster gets one coordinator per node, on that node's machine.
-    A single-machine cluster gets two, or about one per two nodes with `nodes_per_machine`.
-    Their machine is "", which means any.
+    A single-machine cluster gets two, with the machine "" (any). If the user has scaled it up by
+    setting `nodes_per_machine` (a number or "cores"), it gets one per two nodes, and at least two.
     """
     if len({node.machine for node in nodes}) < 2:
         count = pool_size(len(nodes)) if nodes_per_machine else MIN_POOL

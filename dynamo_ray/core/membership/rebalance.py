@@ -84,9 +84,10 @@ def _vacate_crowded(layout: Layout) -> bool:
 
 
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
-    """Revise the planned move of replica `copy` of `partition`, to balance primary replicas.
+    """Swap a planned replica move for another, if that evens out the primaries per node.
 
-    If it improves that balance, a different replica moves between the same two nodes instead.
+    The planned move is that of replica number `copy` of `partition`. The same two nodes transfer a
+    replica of another partition instead: a primary in place of a non-primary, or the reverse.
     """
     row, firsts = layout.rows[partition], layout.excess_at[0]
     source, taker = layout.before[partition][copy], row[copy]
@@ -108,7 +109,11 @@ def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
 
 
 def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
-    """Return the cost of moving a partition replica from the node `source` to the node `taker`."""
+    """Score how much moving a replica from node `source` to `taker` would fragment replica sets.
+
+    `partners` are the partition's other owners. The score is low (good) if they already share many
+    partitions with `taker` and few with `source`.
+    """
     # Requests batch better if there are few distinct preference lists. So a move is cheap if the
     # other owners (`partners`) share many partitions with `taker` and few with `source`.
     old, new = layout.shared[source], layout.shared[taker]
@@ -165,7 +170,10 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield candidate moves to node `taker`, from partitions held by its usual co-owners."""
+        """Yield replicas that could move to node `taker`, as (current owner, other owners).
+
+        Searches only the partitions of the nodes that share the most partitions with `taker`.
+        """
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):
@@ -232,7 +240,11 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
 def _next_slot(
     layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
 ) -> tuple[int, int] | None:
-    """Pick a replica to move, as (partition, position). Skip the partitions already in `chain`."""
+    """Return the first movable replica among `slots`, as (partition, replica index), or None.
+
+    `chain` is the sequence of moves being built, which may touch each partition only once.
+    With `only_moved`, only replicas that the rebalancing plan already moves are considered.
+    """
     # Two moves in one partition could each be allowed, and yet put two copies into one zone.
     used = {partition for partition, _, _ in chain}
     for row, copy in slots:

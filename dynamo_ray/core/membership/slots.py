@@ -71,9 +71,10 @@ class Placement:
         return self._under_way(self.ring.slots_of(node))
 
     def cancellations(self, node: NodeId) -> dict[int, Slot]:
-        """Return the view entries that `node` must publish to cancel its impossible transfers.
+        """Return the ownership records that `node` must gossip to cancel its impossible transfers.
 
         A transfer is impossible if its target already owns the partition or has left the cluster.
+        Each record supersedes the transfer request, and keeps `node` as the owner.
         """
         # Each entry keeps `node` as the owner and increments the generation, ending the request.
         # A target that has promised to take a slot accepts no other slot of the partition until

@@ -1,13 +1,15 @@
 """The operations on exact (linearizable) keys, and the messages that carry them to an owner.
 
 An operation has a kind (GET, PUT, ...), a value and a condition. The condition is the key's
-required version number: 0 means that the key must be absent, and None accepts any version.
+required version number: 0 means that the key must be absent, and None accepts any version. Negative
+numbers encode extra conditions for Redis commands, such as IF_PRESENT.
 
-Redis commands use extra kinds, such as SET, and extra conditions, such as IF_PRESENT (encoded as
-negative numbers). Nodes that predate Redis support refuse these conditions, and run SET as PUT.
+During an upgrade, a node may get an operation that its release does not know:
 
-Nodes of old releases would run any unknown kind as a PUT. To prevent that, a request with a newer
-kind has an extra field, `Operate.level`, which makes those nodes reject the request.
+- It refuses an unknown condition.
+- It may run an unknown kind as a PUT. That is acceptable for Redis's SET, but not for newer kinds
+  such as RENEW (extend a lease). Requests with those kinds have an extra field, `Operate.level`,
+  which makes the node reject them.
 """
 
 from __future__ import annotations

@@ -113,9 +113,10 @@ class _Subscriber:
 
 
 class Subscribers:
-    """The server's side of long polling: holds subscribers' polls and queues their notifications.
+    """The server's side of long polling for key changes: holds polls and queues notifications.
 
-    `begin` is called when a watch gets its first subscriber, and `end` when it loses the last one.
+    Clients subscribe to a (key, version) pair, called a watch. The constructor takes two callbacks:
+    `begin` runs when a watch gets its first subscriber, and `end` when it loses its last.
     """
 
     def __init__(self, begin: Callable[[Watch], None], end: Callable[[Watch], None]) -> None:

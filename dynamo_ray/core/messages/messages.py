@@ -49,11 +49,12 @@ TRANSIENT = BUSY | {Code.NOT_READY, Code.OTHER_EPOCH}
 
 @value
 class Mint:
-    """A request that a node create a new version of each key. A value of None is a delete.
+    """A request that a node apply a batch of puts, creating a new version for each.
 
-    `contexts` holds the causal context of each put, or None to overwrite the key. If the node is a
-    fallback replica, `hint_for` names the owner that it replaces. `again` is True if another node
-    may already have applied these puts.
+    The lists have one entry per put. A None in `values` deletes the key. A None in `contexts` (the
+    causal contexts) overwrites whatever the node holds. If the node is a fallback replica,
+    `hint_for` names the owner that it replaces. `again` is True if another node may already have
+    applied these puts.
     """
 
     KIND: ClassVar[int] = 10

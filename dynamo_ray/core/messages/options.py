@@ -33,7 +33,10 @@ class RequestOptions(NamedTuple):
         return self[:count]
 
     def first(self, count: int) -> RequestOptions:
-        """Return a copy with only the first `count` options set, for a member of an old release."""
+        """Return a copy for an older server, which knows only this tuple's first `count` fields.
+
+        The remaining fields are reset to their defaults, so they are not sent.
+        """
         known: tuple[Any, ...] = self[:count]
         return RequestOptions(*known)
 

@@ -11,9 +11,10 @@ from dynamo_ray.core.values import value
 
 @value
 class Vote:
-    """A proposer's CASPaxos request to an owner: a read, a prepare or an accept for each key.
+    """A proposer's CASPaxos request to an acceptor: a read, a prepare or an accept for each key.
 
-    A read has no ballot, a prepare has only a ballot, and an accept has a ballot and a content.
+    A read has no ballot, and a prepare has only a ballot. An accept has a ballot and a proposed
+    value (in `contents`).
     """
 
     KIND: ClassVar[int] = 64

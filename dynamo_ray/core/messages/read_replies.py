@@ -41,7 +41,10 @@ def has_value(read_reply: bytes | None) -> bool:
 def most_common(
     read_replies: Sequence[bytes | None], ages_ms: Sequence[int]
 ) -> tuple[bytes, list[int]]:
-    """Return the reply that most replicas gave to a read, and the value's age at each of them."""
+    """Return the most common reply to a read, and the `ages_ms` of the replicas that gave it.
+
+    An age is how much of the value's TTL has elapsed, as measured by one replica.
+    """
     best = max(filter(None, read_replies), key=read_replies.count, default=b"")
     return best, [age_ms for one, age_ms in zip(read_replies, ages_ms, strict=True) if one == best]
 

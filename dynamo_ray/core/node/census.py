@@ -1,8 +1,10 @@
 """Counts a node's live keys (neither deleted nor expired) for its status report.
 
-Dead keys are counted by a scan on demand. Only the C hash table keeps a running count, and only of
-tombstones. The scan stops at a fixed CPU budget, and extrapolates to the remaining keys. The
-scanned partitions are a fair sample, because keys are spread by their hashes.
+Dead keys are counted by a scan on demand. The scan stops at a fixed CPU budget, and extrapolates to
+the remaining keys. The scanned partitions are a fair sample, because keys are spread by hash.
+
+A partition is stored in a Python dict or in the C extension's hash table. The C table counts its
+own tombstones, so its eventually consistent keys need a scan only if some have a TTL.
 """
 
 from __future__ import annotations
@@ -95,7 +97,10 @@ def scan_states(states: Any, wall_ms: int) -> Tally:
 
 
 def scan_registers(registers: States, wall_ms: int) -> Tally:
-    """Count or estimate a partition's Paxos registers (linearizable keys) that are not live."""
+    """Count a partition's linearizable keys that have no value, such as deleted or expired keys.
+
+    For a large partition, the count is estimated from a sample.
+    """
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
     share = sum(_is_live_content(content_in(one), wall_ms) for one in sample) / max(1, len(sample))

@@ -329,9 +329,9 @@ class Node:
         return fast_record(queue.next, changes)
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Return the encoded replies to a batch of requests, now that its writes are logged.
+        """Note that a batch's writes are in the write-ahead log, and return its encoded replies.
 
-        `done` has the batch's results from C code, and `record` is what the caller has just logged.
+        `done` holds the batch's replies and key changes. `record` gives their position in the log.
         """
         assert not self._answers_after_fsync and record.position > self._appended
         self._is_quiet = False

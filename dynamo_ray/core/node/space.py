@@ -46,7 +46,10 @@ class DiskSpace:
 
     @property
     def is_tight(self) -> bool:
-        """Whether the free disk space per node is at most the size of this node's log and data."""
+        """Whether this node's log and data are at least as large as its share of the free space.
+
+        The disk's free space is divided equally among the nodes that use the disk.
+        """
         return self.nodes * (self.log + self.held) >= self.free
 
     @property
@@ -95,7 +98,7 @@ class DiskMonitor:
 
     @property
     def is_temporary(self) -> bool:
-        """Whether the disk is short of space only until a snapshot lets the node delete its log."""
+        """Whether disk space is low now, but will suffice once a snapshot has replaced the log."""
         return self.is_low and self.space is not None and self.space.will_have_space
 
     def on_sample(self, space: DiskSpace | None) -> None:

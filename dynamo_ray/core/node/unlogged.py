@@ -36,7 +36,11 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The position up to which the log must be fsynced before any write counts as durable."""
+        """The log position that must be fsynced before the node may confirm any write as durable.
+
+        When an append fails, the node logs its keys again later. This is the position of the last
+        such retry. It is NEVER while a retry is still to come, and 0 if no append has failed.
+        """
         # This is where the last failed append was retried, or 0 if none failed. Until the retry,
         # its keys have no position in the log.
         return NEVER if self._failed_keys else self._retry_position

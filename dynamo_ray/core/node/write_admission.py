@@ -1,13 +1,14 @@
 """Admission control: which writes a node accepts when its log has failed or it is low on space.
 
-    writes accepted     the log has failed   memory is at its limit   the disk is low on space
-    client writes       none                 those that add no data   only deletes
-    hinted copies       all                  those that add no data   only deletes
-    other replication   all                  up to 1.25 × the limit   until half the reserve is used
-    Paxos writes        all (separate log)   those that add no data   those that add no data
+- After a failed log append, the node refuses client writes, as it cannot create versions. It still
+  accepts copies from other nodes, and tries to log them. Paxos writes go on, in a separate log.
+- At the memory limit, it accepts client, hinted and Paxos writes only if they add no data.
+- When disk space is low, it accepts client and hinted writes only if they are deletes, and Paxos
+  writes only if they add no data. Low means less than the *reserve* that snapshots need.
 
-After a log failure the node cannot create versions, but it still tries to log those of others.
-The *reserve* is the disk space needed for snapshots; a disk with less free space counts as low.
+Replication of keys that the node owns continues for longer: up to 1.25 × the memory limit, or
+until half of the disk reserve is used.
+
 Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """
 

@@ -1,7 +1,8 @@
 """Pauses hinted handoff after a disconnection, until gossip shows that this node was not removed.
 
 The cluster collects tombstones without consulting removed or replaced nodes. If such a node
-returned and delivered its hints, deleted values would come back (rule joint-removal).
+returned and delivered its hints, deleted values would come back. See the rule joint-removal in
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -27,12 +28,19 @@ class Contact:
         self.interrupted.update(nodes)
 
     def on_exchanged(self, node: bytes) -> None:
-        """Resume hinted handoff to `node` after gossip with it, if we are still a member."""
+        """Resume hinted handoff to `node` if gossip with it shows that we are still in the cluster.
+
+        Handoff pauses on a disconnection, because we may be removed meanwhile. A removed node's
+        hints could bring back deleted values.
+        """
         if self._is_member:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Request gossip with reconnected `owners`, so that hinted handoff to them can resume."""
+        """Request gossip with reconnected `owners`, to learn whether we are still in the cluster.
+
+        Hinted handoff waits for this, since a removed node's hints could bring back deleted values.
+        """
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

@@ -15,15 +15,19 @@ GOLDEN_RATIO = 0x9E3779B1  # as a fraction of 2 ** 32
 
 
 def in_sending_order(slots: Iterable[int]) -> list[int]:
-    """Shuffle the replicas that a node must send, so that all receiving nodes progress evenly."""
+    """Shuffle a node's outgoing partition transfers, so that all receivers progress evenly.
+
+    `slots` are the ids of the partition copies to transfer. The shuffle is deterministic.
+    """
     return sorted(slots, key=lambda slot: slot * GOLDEN_RATIO % 2**32)
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Return how many senders share the transfer rate limit of node `me`, counting `me` itself.
+    """Return how many nodes, including `me`, share the bandwidth for its partition transfers.
 
-    The limit is per machine, so the count is for the busiest machine that `me` sends from or to.
-    Transfers from or to unreachable nodes are ignored.
+    Bandwidth is limited per machine. So senders are counted at `me`'s machine and at each machine
+    that it sends to, and the highest count is returned. The count can be fractional, because a
+    sender may divide its traffic among several machines.
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}

@@ -31,10 +31,11 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key in `message`, whether its tombstone or other garbage may be removed.
+    """Reply with this node's vote on whether each key in `message` may be garbage-collected.
 
-    An owner agrees if its state of the key equals the sender's, and the garbage dates from before
-    the wall time `limit_ms`. A node that is not an owner agrees if it does not hold the key.
+    Garbage is a tombstone, an expired value or an unused vector clock entry. An owner agrees if its
+    copy of the key equals the sender's, and the garbage is no newer than the wall time `limit_ms`.
+    Any other node agrees if it does not hold the key.
     """
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).

@@ -1,7 +1,10 @@
 """Rate limits that keep background work from slowing down client requests (Dynamo §6.5).
 
-Local work runs in short slices. The pause after each slice keeps the work below 32 MiB/s, a quarter
-of one core, and half of the elapsed time.
+Local work runs in short slices. The pause after each slice enforces three limits:
+
+- Throughput: 32 MiB/s.
+- CPU time: 25% of one core.
+- Wall time spent in slices, including waits for I/O: 50%.
 
 Background requests to other nodes are limited in bytes per second, and in the fraction of time
 spent waiting for replies. If either node is busy, replies are slow, so fewer requests are sent.

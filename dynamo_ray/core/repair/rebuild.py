@@ -49,7 +49,10 @@ class MergeLocally:
 
 @value
 class RecordComplete:
-    """Effect: record on disk that `partitions` are complete again, then call `on_recorded`."""
+    """Effect: record on disk that `partitions` have been rebuilt after a possible data loss.
+
+    The caller must then call `Rebuild.on_recorded`.
+    """
 
     partitions: frozenset[int]
 

@@ -1,13 +1,12 @@
-"""The last step of a replica's transfer: the source keeps its copy until the target takes over.
+"""Makes the old owner of a transferred partition keep its copy until the new owner confirms it.
 
-The target may be lost, or lose its disk, after it has committed the transfer. The source's copy can
-then be the only one. So once the new owner is published, the source repeats the `CommitTransfer`.
-The target confirms only if it knows that it is the new owner, and has not restarted since it stored
-the data.
+The new owner may lose its disk just after the transfer, leaving the old copy as the only one. So
+after announcing the change of ownership, the old owner asks for confirmation. The new owner gives
+it only if it has seen the announcement, and has not restarted since it stored the data.
 
-With that confirmation the source deletes its copy (transfer_target.py). If the target cannot
-confirm, or has left the cluster, the source delivers the copy to the partition's owners as hints
-instead. See the rule synced-transfer in docs/internals/invariants.md.
+The old owner then deletes its copy. If the new owner cannot confirm, or has left the cluster, the
+copy goes to the partition's owners by hinted handoff instead. See the rule synced-transfer in
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations

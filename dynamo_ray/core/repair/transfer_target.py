@@ -95,9 +95,10 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return which replica of `partition` is being received, or None if `token` is invalid.
+        """Look up the incoming transfer of `partition` whose session id is `token`.
 
-        The result is (the replica's index in `Ring.slots`, the version of its ownership record).
+        Returns (the replica's index in `Ring.slots`, the version number of its assignment to a
+        node), or None if no such transfer is in progress.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

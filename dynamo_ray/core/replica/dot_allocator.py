@@ -51,7 +51,12 @@ class DotAllocator:
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Retire this node's writer id for `key` if a merge brought that id back into the clock."""
+        """Flag `key` if a merge brings back a vector clock entry that this node had forgotten.
+
+        `before` and `after` are the key's states around the merge. Only the node's own entries
+        matter. Their counters may be stale, so incrementing one could reuse a version id (dot).
+        The next write of a flagged key therefore starts a new entry.
+        """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated. Counting on from it could reuse a version id, so the key's next
         # write must take a new writer id.

@@ -45,7 +45,10 @@ class FastChanges(Protocol):
 
     @property
     def hinted(self) -> Sequence[tuple[bytes, bytes, int, int]]:
-        """The (owner, key, partition, size) of each new hint, still to be passed to `Hints.add`."""
+        """The new hints for hinted handoff, each as (owner, key, partition, size).
+
+        The caller must register each one with `Hints.add`.
+        """
 
     @property
     def growth(self) -> int: ...

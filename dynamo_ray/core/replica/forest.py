@@ -61,15 +61,19 @@ class Hasher:
         return [one for one in buckets if stale[one[0]]], self.scan_cost(len(buckets))
 
     def scan_cost(self, keys: int) -> int:
-        """Estimate the CPU cost of the next `find_stale` call, with `keys` keys left to scan."""
+        """Estimate the CPU cost of scanning the next batch of keys for outdated Merkle hashes.
+
+        `keys` is the number of keys left to scan. One unit of cost is a few microseconds.
+        """
         return min(COST_PER_SLICE, MIN_COST_PER_SLICE + COST_PER_SLICE * keys // self.slice_keys)
 
     def entries(
         self, states: dict[bytes, bytes], keys: list[bytes], start: int
     ) -> tuple[bytes, int, int]:
-        """Serialise `keys[start]` and its state, as input for a Merkle bucket's hash.
+        """Serialise one key, `keys[start]`, and its state, as input for a Merkle bucket's hash.
 
-        Return (the bytes, the index of the next key, the estimated CPU cost).
+        Return (the bytes, the index at which to continue, the estimated CPU cost). The index lets
+        the C implementation of this method handle several keys per call.
         """
         key, state = keys[start], states.get(keys[start])
         if state is None:

@@ -16,7 +16,11 @@ class StaleRingRetries:
         self._refused = 0
 
     def pause_s(self, epoch: bytes) -> float | None:
-        """Count a refusal of `epoch`. Return the seconds until the retry, or None to give up."""
+        """Return the seconds to wait before retrying a read, or None to give up.
+
+        Call this once each time that nodes reject the read because their ring version differs from
+        the client's (`epoch`).
+        """
         if epoch != self._epoch:
             self._epoch, self._refused = epoch, 0
         self._refused += 1

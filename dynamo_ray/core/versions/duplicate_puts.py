@@ -52,9 +52,11 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the vector clock entry that marks a put as retried, for deduplication.
+    """Return a marker that says that a retry may have stored a put twice.
 
-    `put_id` is the id that the client sent, and `stored_id` is the hashed id in the put's versions.
+    The marker has the form of a vector clock entry, so that it can be kept in the key's clock:
+    - In place of a node id, it holds `stored_id`, the put's id as stored on the replicas.
+    - In place of a counter, it holds the timestamp from `put_id`, the id that the client sent.
     """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
     return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
@@ -90,9 +92,9 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def shown_puts(clock: Clock) -> set[bytes]:
-    """Return the ids of the retried puts that `clock` exempts from being hidden as duplicates.
+    """Return the ids of the retried puts that reads must not hide as duplicates.
 
-    A put is exempt if hiding it would have left the key with no visible version.
+    These ids are stored as dummy entries in the key's vector clock, `clock`.
     """
     return _puts_with(_SHOWN, clock)
 
@@ -125,10 +127,10 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def visible_state(state: bytes, now_ms: int) -> bytes:
-    """Return a key's `state` with the values that readers must not see replaced by their hashes.
+    """Return a key's `state` with each value that clients must not see replaced by its hash.
 
-    A value is hidden if it has expired at wall time `now_ms`, or if a retry stored it twice and the
-    other copy has since been overwritten.
+    Clients must not see expired values, or leftover duplicates of a put that has been overwritten.
+    The hashes let replicas still be compared.
     """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
@@ -142,9 +144,13 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Return a key's merged `state` with at most MAX_IDLE_MARKS unused markers, the newest.
+    """Return a key's merged `state` with its deduplication markers cleaned up.
 
-    Also ensures that the markers, which hide duplicates of retried puts, never hide all versions.
+    A marker is a dummy vector clock entry that holds the id of a retried put. Of the markers whose
+    put is no longer stored, only the newest MAX_IDLE_MARKS are kept.
+
+    Markers can make reads hide a version. If they would hide every version, they are overridden,
+    so that the key does not appear empty.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

@@ -69,10 +69,11 @@ def dead_since_ms(state: State) -> int:
 
 
 def is_collectable(state: State, limit_ms: int) -> bool:
-    """Return whether `state` has garbage that dates from wall time `limit_ms` or earlier.
+    """Return whether a key's `state` is due for garbage collection, given the cutoff `limit_ms`.
 
-    A deleted or expired key is garbage from the time of its deletion or expiry. The clock entry of
-    a writer with no version left is garbage from the time of the key's last change.
+    It is due in two cases:
+    - The key was deleted or had expired by the cutoff (a wall-clock time).
+    - The key is unchanged since the cutoff, and its vector clock has entries that no sibling uses.
     """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms

@@ -5,8 +5,8 @@ The merged clock covers both clocks. Wall times play no part. See the rule one-m
 docs/internals/invariants.md.
 
 A retried put may be applied at two nodes, which gives it two versions. If one of them has been
-overwritten, the merge marks the put in the clock, so that reads do not return the other one either
-(versions/duplicate_puts.py).
+overwritten, the merge adds a dummy entry with the put's id to the vector clock. That entry tells
+reads to hide the other version (versions/duplicate_puts.py).
 """
 
 # Invariants: merge is commutative and idempotent, and associative except for marks. The shortcuts
@@ -57,10 +57,10 @@ def merge(a: bytes, b: bytes) -> bytes:
 def merge_into(
     held: bytes, other: bytes, replaced_here: Collection[bytes] = ()
 ) -> tuple[bytes, list[RemovedVersion]]:
-    """Merge the states `held` and `other`. Return (merged state, versions removed from `held`).
+    """Merge two states of a key. Return (merged state, versions removed from `held`).
 
-    `replaced_here` has the ids of puts that were already overwritten in `held`. If a retry left
-    another version of such a put in `other`, the merged state hides that version from reads.
+    `replaced_here` has the ids of puts that were already overwritten in `held`. Duplicates of these
+    puts in `other` are marked as stale, so that a retry cannot resurrect an overwritten value.
     """
     if held == other:
         return held, []

@@ -67,9 +67,10 @@ PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PUR
 
 
 class Version(NamedTuple):
-    """A version of a key: a value, a tombstone, or the hash that remains of an expired value.
+    """One version of a key: a value, a tombstone, or a placeholder for an expired value.
 
-    `wall_ms` is the wall time at the writing node, which merges ignore. `expiry_ms` is the absolute
+    A placeholder's `payload` is the hash of the value, so that replicas can still be compared.
+    `wall_ms` is the wall time at the writing node; merges ignore it. `expiry_ms` is the absolute
     expiry time, or 0 for never. `put_id` identifies the put, so that retries can be recognised.
     """
 

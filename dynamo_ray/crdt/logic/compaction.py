@@ -1,7 +1,6 @@
 """Compaction: merges all siblings of a CRDT into one value that can replace them.
 
-It also shrinks the value: it joins the id ranges of the causal context, and drops obsolete writer
-ids and duplicate entries.
+It also saves space by dropping duplicate elements, and metadata that no future merge can need.
 """
 
 from __future__ import annotations

@@ -45,7 +45,11 @@ class Edit(NamedTuple):
 
 
 def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
-    """Return `entry` and what contains it: its dict field, if any, and the whole CRDT."""
+    """Return the targets that a removal could name to delete the CRDT element `entry`.
+
+    These are `entry` itself and the wildcard ANYTHING. If `entry` is stored under a dict key, that
+    key is a third target, written `(key,)`.
+    """
     if type(entry) is tuple and len(entry) > 1:
         return entry, entry[:1], ANYTHING
     return entry, ANYTHING
@@ -85,7 +89,11 @@ def kind_of(entry: Entry) -> Kind:
 
 
 def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
-    """Return the type of `value` (set, dict or flag), preferring `wanted` if it is ambiguous."""
+    """Infer from its entries whether the CRDT `value` is a set, a dict or a flag.
+
+    A CRDT can be empty, or can hold mixed entries if clients wrote it as different types. `wanted`,
+    if given, is returned if the CRDT is empty or has any entry of that type.
+    """
     kinds = set()
     for entry in value.entries():
         kinds.add(kind_of(entry))

@@ -2,8 +2,12 @@
 
     MAGIC (9 bytes) · u8 format = 1 · u8 kind · body (crdt/encoding.py)
 
-Clients coordinate through two special values. A header with no body reserves ids for new entries
-(names.py). A header plus an empty array announces a merge of the key's siblings (policy.py).
+Two special values carry no data:
+
+- A header alone is a placeholder. A client puts it to obtain a unique version id, from which it
+  derives ids for the items that it adds to the CRDT (names.py).
+- A header plus an empty array tells other clients that its writer intends to merge the key's
+  siblings (policy.py).
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""Unique ids ("names") of the entries of a CRDT, and compact sets of these ids.
+"""Unique ids ("names") of the elements of a CRDT, and compact sets of these ids.
 
-An id is a writer id and a number. A client first reserves a block of ids with an empty put, whose
-unique version id determines the block. A second put then stores the entries under these ids.
+An id is a pair (writer, number). Adding elements takes two puts:
 
-One put is not enough: if retried, it can get two version ids, so an entry would exist twice, and a
-removal could miss one copy. See the rule one-name in docs/internals/invariants.md.
+1. An empty put reserves a range of ids, derived from the unique version id (dot) of that put.
+2. A second put stores the elements with those ids. Retrying it is safe, as the ids stay the same.
+
+With a single put, a retry could store an element under a second id, which a removal could miss.
+See the rule one-name in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

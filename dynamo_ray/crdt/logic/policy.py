@@ -1,15 +1,14 @@
 """Decides whether a CRDT update writes only a delta, or rewrites the whole value (compaction).
 
-Both give the same contents. A delta is a new sibling of the key. It is cheap to write, but slows
-later reads and puts a little, and a key can have only `limits.siblings` siblings.
+A delta is stored as a new sibling of the key. It is cheap to write, but slows later reads and puts,
+and a key can have only `limits.siblings` siblings.
 
 Concurrent compactions are safe, but each leaves a copy of the whole value. So before compacting a
-large value, a client writes a *compaction notice* and reads again. The earliest notice wins.
+large value, a client announces it in a sibling (a *notice*). Only the earliest announcer proceeds.
 
-A value with a TTL must expire as a whole, so each update needs a compaction. If another client is
-compacting, the writer stores a delta and waits for a compaction that includes it. As a read may
-show a compaction that has reached only one node, the writer also waits for a *receipt*: an empty
-value that the compacting client writes once W nodes have the result.
+With a TTL, every update needs a compaction, or else the siblings would expire at different times.
+Concurrent writers can share one: they store their deltas, and wait while one client compacts. Once
+W nodes have the result, that client tells them so by writing an empty sibling (a *receipt*).
 """
 
 from __future__ import annotations
@@ -35,7 +34,10 @@ POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether this addition to a CRDT should also do the periodic merge of its siblings."""
+    """Return whether it is a writer's turn to do the periodic merge of a CRDT key's siblings.
+
+    `reserved` is the version id that the writer obtained for its update.
+    """
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
@@ -49,7 +51,10 @@ def should_compact(state: State) -> bool:
 
 
 def needs_notice(state: State) -> bool:
-    """Return whether to announce a merge of these siblings, so that only one client does it."""
+    """Return whether a client should warn other clients before it merges a CRDT's siblings.
+
+    The warning is a marker stored under the same key. It keeps them from repeating a costly merge.
+    """
     return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
 
 
@@ -58,7 +63,11 @@ def large_versions(state: State) -> list[Version]:
 
 
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
-    """Return whether concurrent writers of a CRDT may let one of them renew its TTL for all."""
+    """Return whether concurrent updates of a CRDT may share one rewrite to renew its TTL.
+
+    Otherwise each update rewrites the whole CRDT itself. `change_bytes` is the size of this update,
+    and `most_bytes` is the size limit for a value.
+    """
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]
     small_bytes = size_of(state) - sum(sizes)
@@ -85,7 +94,8 @@ def poll_s(state: State) -> float:
 def first_notice(state: State) -> Dot | None:
     """Return the version id of a CRDT's earliest unexpired compaction notice, or None.
 
-    A notice is a sibling by which a client asks to compact the CRDT. The earliest notice wins.
+    A notice is a sibling that a client writes to announce that it is about to compact the CRDT.
+    To avoid duplicate work, only the client with the earliest notice goes ahead.
     """
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]

@@ -3,7 +3,8 @@
 Changes share a queue if they have the same *batch key*: the same request options, and the same need
 to read the CRDT first. Each queue sends one batch at a time, in order. The queues run concurrently,
 so that a slow read does not delay additions. However, an addition and a removal of the same item
-are always written in the order in which they were made (rule ordered-changes).
+are always written in the order in which they were made. See the rule ordered-changes in
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -124,7 +125,11 @@ class _Subjects:
                 del self._numbers[use]
 
     def must_wait(self, change: Change, number: int) -> bool:
-        """Return whether an earlier change in another queue conflicts with `change`."""
+        """Return whether a CRDT update must wait for an earlier, conflicting one in another queue.
+
+        Two updates conflict if one adds an item that the other may remove. `number` is the position
+        of `change` in arrival order. Its own queue needs no check, as each queue runs in order.
+        """
         # Earlier changes only ever leave, so a use that has no conflict needs no second look.
         unchecked = self._unchecked[number]
         while unchecked:
@@ -137,6 +142,10 @@ class _Subjects:
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
-    """Return (True, target) for what `edit` adds, and (False, target) for what it may remove."""
+    """Return the parts of a CRDT that `edit` touches, as a set of (is_addition, part) pairs.
+
+    A part identifies an item, a dict field or the whole CRDT. `is_addition` is False for the parts
+    that the edit may remove. The pairs are used to find conflicting edits.
+    """
     added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
     return added | {(False, subject) for subject in edit.scope} if edit.removes else added

@@ -36,7 +36,10 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """A writer's share of a CRDT state: its known entry ids, and the entries not yet removed."""
+    """The elements that one writer added to a CRDT, by sequence number.
+
+    A number that is in `seen` but not in `entries` was never used, or its element was removed.
+    """
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -74,7 +77,10 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return a CRDT delta that adds `entries`. `reserved` identifies the block of ids they get."""
+    """Return a CRDT delta that adds `entries`, giving each a unique id.
+
+    The ids are derived from `reserved`, the version id of an empty put made for this purpose.
+    """
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -42,7 +42,10 @@ def failures_invisible(model: Model) -> Iterable[str]:
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
-    """Yield (call, changes visible in its key at the end of the run) for successful CRDT calls."""
+    """Yield (call, updates) for each successful CRDT call.
+
+    `updates` holds all the updates of the call's key that the simulation's final read saw.
+    """
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
     for call in model.calls:

@@ -50,7 +50,10 @@ class RecordingClient(AsyncClient):
         self.begin([call])
 
     def begin(self, batch: Sequence[SharedCall]) -> None:
-        """Attribute the following gets and puts to the CRDT calls in `batch` (oldest first)."""
+        """Start recording this client's gets and puts on every call in `batch`, for the checkers.
+
+        `batch` holds CRDT calls that are executed together as one update, oldest first.
+        """
         self._batch, self._is_reserved = tuple(batch), False
         for call in batch:
             call.read, call.batch = None, self._batch

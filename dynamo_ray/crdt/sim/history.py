@@ -84,7 +84,10 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The causal history of a read or write of a CRDT: the earlier operations and their effects."""
+    """The CRDT updates that causally precede a given read or write.
+
+    `changes` holds the updates. `added` and `removed` hold the elements they added and removed.
+    """
 
     changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()

@@ -1,8 +1,13 @@
-"""Identifies `first_seen` calls, so that a retried Ray task sees its own keys as new again.
+"""Builds the ids by which `first_seen` recognises the calls of a retried Ray task.
+
+`first_seen` deduplicates keys: it reports a key as new only to the first call that submits it. If
+that call's task fails, the retry must see the key as new again, or the key might never be
+processed.
 
     id = task (8 bytes) · u32 attempt · Ray worker process (4 bytes) · call (8 bytes)
 
-Two runs of a task differ in attempt or process. A call made outside any task gets a fake task id.
+A retry has the same task, but a different attempt or process. A call made outside any task gets a
+fake task id.
 """
 
 from __future__ import annotations
@@ -27,8 +32,8 @@ def named_caller(call_id: bytes) -> bytes:
 def takes_over(new: bytes, holder: bytes) -> bool:
     """Return whether the call `new` is from a retry of the Ray task that made the call `holder`.
 
-    Such a call takes over any key of `holder` that it asks about, and gets True for that key. The
-    retry thus gets True exactly once per key, even if it batches its keys differently.
+    If so, each key that `holder` added to the deduplication set is reported as unseen once more, to
+    the retry. This holds even if the retry batches its keys differently.
     """
     is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
     return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

@@ -1,4 +1,6 @@
-"""Checks the log of a `first_seen` set against a checksum, so that damage causes no wrong answer.
+"""Verifies the log that stores a deduplication set, so that corruption causes no wrong answer.
+
+The log lists the keys seen so far. The coordinator uses it to answer whether a key is new:
 
     read the checksum ─► load the log, and compare ─► append ─► store the new checksum ─► answer
 
@@ -90,7 +92,10 @@ class ChecksummedLog:
         return self._ask(Waiter(to, entry, deadline))
 
     def advance(self, now: float) -> list[Effect]:
-        """Return the reads, writes and replies now due. Call this after events and on ticks."""
+        """Return the next I/O to do: reads and writes of the log or checksum, and client replies.
+
+        Call this after the `on_*` methods, and periodically so that waiting requests can time out.
+        """
         effects: list[Effect] = [*self._ready(self._log.expire(now))]
         if self._is_damaged or not self._knows_record:
             return effects if self._has_requests else [*effects, *self._start()]
@@ -191,7 +196,11 @@ class ChecksummedLog:
         self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
     def _ready(self, replies: list[Reply[Waiter[Respond]]]) -> list[Reply[Respond]]:
-        """Return the replies to send now. Successful ones wait for the checksum to be saved."""
+        """Return the replies that may be sent now, and hold back the others.
+
+        A successful reply is held until the log's stored checksum covers all appends made before
+        it.
+        """
         ready = []
         for reply in replies:
             if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:

@@ -1,7 +1,10 @@
 """The record that detects lost or altered data in the append-only log of a deduplication set.
 
-    u8 format = 1 · u64 number of appends (segments) · their hash chain (16 bytes)
-    · u64 version of the key that holds the set's id · checksum of these fields (16 bytes)
+    u8        format = 1
+    u64       the number of appends (segments) in the log
+    16 bytes  a chained hash of those appends
+    u64       the version of the key that points to the log, used to detect a restore from backup
+    16 bytes  a hash of the fields above
 
 Both hashes are seeded with the log's key prefix, so a record is valid for only one log.
 """
@@ -33,7 +36,10 @@ def empty_record(log: bytes) -> ChecksumRecord:
 
 
 def first_record(log: bytes) -> ChecksumRecord:
-    """Return the initial length and checksum of a deduplication set's log (key prefix `log`)."""
+    """Return the length and checksum of a newly created log, which holds one empty entry.
+
+    `log` is the common prefix of the keys under which the log is stored.
+    """
     return ChecksumRecord(1, chained(empty_record(log).checksum, FIRST_SEGMENT))
 
 
@@ -43,7 +49,10 @@ def encode_record(log: bytes, record: ChecksumRecord) -> bytes:
 
 
 def decode_record(log: bytes, stored: bytes) -> ChecksumRecord | None:
-    """Decode a log's stored length and checksum; return None if corrupt or from another log."""
+    """Decode `stored`, the record of the length and checksum of a deduplication set's log.
+
+    `log` is the log's key prefix. Returns None if the record is corrupt or belongs to another log.
+    """
     if len(stored) < FIELDS.size:
         return None
     record = ChecksumRecord(*FIELDS.unpack_from(stored)[1:])

@@ -1,8 +1,9 @@
-"""A compact map from each key's digest to the id of the call that added the key.
+"""A deduplication set's index, which maps each key's digest to the request that added it.
 
 A dict would take four times the memory, and would block the coordinator for seconds whenever it
 grows. This table uses linear hashing (Litwin, 1980), so it grows by one bucket at a time. A bucket
-is a byte string of records, searched with `rfind`: digest (16 bytes) · u32 number of the caller.
+is a byte string of records, searched with `rfind`. Each record is a 16-byte digest, followed by a
+u32 index into a separate array of request ids.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class KeyIndex:
 
     @property
     def size(self) -> int:
-        """The memory, in bytes, of the index's key hashes and call ids."""
+        """The approximate memory use of the index, in bytes."""
         return self.count * RECORD_BYTES + len(self._callers)
 
     def holders(self, digests: Sequence[bytes]) -> list[bytes | None]:

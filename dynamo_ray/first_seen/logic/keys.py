@@ -2,10 +2,10 @@
 
 A set is an append-only log of hashes. Its keys begin with PREFIX, and sort in this order:
 
-    id:NAME                 the current ID of the set called NAME (HASH is the hash of NAME)
-    log:HASH:ID:NUMBER      one batch of appended hashes (segments.py)
-    log:HASH:ID:CHECKSUM    the log's length and checksum (checksums.py)
-    log:HASH:ID:VOID        a flag that the set was deleted, kept while its log is being removed
+    id:<set name>                            the id of the set's current log
+    log:<name hash>:<log id>:<batch number>  one batch of appended hashes (segments.py)
+    log:<name hash>:<log id>:999999999998    the log's length and checksum (checksums.py)
+    log:<name hash>:<log id>:999999999999    a deletion marker, kept until the log is removed
 """
 
 from __future__ import annotations

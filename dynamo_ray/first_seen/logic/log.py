@@ -78,10 +78,11 @@ class _Round(NamedTuple, Generic[To]):
 
 
 class SeenLog(Generic[To]):
-    """Answers `first_seen` requests on one deduplication set, from a cache of the set's log.
+    """Adds keys to one deduplication set, and tells each requester which of its keys were new.
 
-    Only one read of the log or append to it runs at a time. Whenever a batch of keys is added to
-    the cache, `on_segment` is called with the log's new length and the batch.
+    The set is stored as an append-only log of batches of key hashes, which this class caches. Only
+    one read or append runs at a time. `on_segment(log length, batch)` is called for each batch that
+    enters the cache.
     """
 
     def __init__(
@@ -106,7 +107,10 @@ class SeenLog(Generic[To]):
         return self._is_reading or self._round is not None
 
     def catch_up(self) -> None:
-        """Read to the log's end before answering another request."""
+        """Mark this cached copy of the deduplication log as stale.
+
+        The log's new entries will then be fetched before more `first_seen` requests are processed.
+        """
         self.is_behind = True
 
     def on_add_keys(self, to: To, entry: Entry, deadline: float) -> list[Reply[To]]:
@@ -124,7 +128,10 @@ class SeenLog(Generic[To]):
         return replies
 
     def advance(self, now: float) -> list[Read | Append | Reply[To]]:
-        """Return the reads, writes and replies now due. Call this after events and on ticks."""
+        """Return the next I/O to do: log reads, log appends and replies to `first_seen` clients.
+
+        Call this after the `on_*` methods, and periodically so that waiting requests can time out.
+        """
         effects: list[Read | Append | Reply[To]] = [*self.expire(now)]
         if not self._queue.rows or self.has_request:
             return effects
@@ -140,9 +147,10 @@ class SeenLog(Generic[To]):
         return [*effects, Append(self.length, segments.encode(round_.granted))]
 
     def on_read(self, page: Sequence[bytes | None]) -> list[Reply[To]]:
-        """Add batches of keys read from the log to the index. A None in `page` ends the log.
+        """Load `page`, the next stored batches of the deduplication set, into the in-memory cache.
 
-        If a batch is malformed, returns error replies for all waiting requests.
+        A None in `page` means that there are no more batches. If a batch is malformed, returns an
+        error reply for each client that is waiting to add keys to the set.
         """
         assert self._is_reading and self._round is None
         self._is_reading, size = False, 0

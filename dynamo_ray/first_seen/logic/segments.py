@@ -34,7 +34,10 @@ def segment_key(log: bytes, number: int) -> bytes:
 
 
 def digests_that_fit(value_bytes: int) -> int:
-    """Return how many key hashes of one request fit in a stored value of `value_bytes` bytes."""
+    """Return how many key hashes fit in a stored value of `value_bytes` bytes, but at least 1.
+
+    Assumes that all hashes come from one request, since each request needs its own header.
+    """
     return max(1, (value_bytes - len(FORMAT) - ENTRY_HEAD.size) // DIGEST_BYTES)
 
 

@@ -39,7 +39,11 @@ def granted_at_most_once(batches: Sequence[Batch]) -> Iterable[str]:
 
 
 def granted_in_time(batches: Sequence[Batch], may_refuse: bool) -> Iterable[str]:
-    """Check that a key is reported as seen only if an earlier or concurrent call added it."""
+    """Check that the deduplication API `first_seen` never reports a new key as a duplicate.
+
+    Each batch is one call. A key is a duplicate only if an earlier or concurrent call may have been
+    the first to submit it. An unanswered call is also a violation, unless `may_refuse` is True.
+    """
     since: dict[int, int] = {}
     for batch in batches:
         # A call without an answer may have been granted any of its keys.
@@ -66,9 +70,9 @@ def check_first_seen(
 ) -> tuple[Verdict, ...]:
     """Check that deduplication reported each key as new exactly once, and that retries agreed.
 
-    `reports` lists false alarms about corruption, and must be empty for the check to pass.
-    `is_damaged` means that the set was corrupted on purpose, so calls are allowed to fail.
-    They must still never answer wrongly.
+    `reports` lists the corruption errors that clients got for an intact set. Any entry fails the
+    check. `is_damaged` means that the simulation corrupted the set at some point. Calls may then
+    fail, but must still never answer wrongly.
     """
     evidence = {
         "granted_at_most_once": granted_at_most_once(batches),

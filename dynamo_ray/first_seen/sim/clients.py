@@ -1,6 +1,6 @@
 """Simulated clients of the deduplication API `first_seen`. checks.py verifies their results.
 
-The clients repeat calls after an error, with the same `call_id`, and as a rerun Ray task would.
+The clients retry failed calls. They also repeat some successful calls, as a rerun job would.
 They use two deduplication sets: they repeatedly delete one, and in some runs corrupt the other.
 """
 
@@ -50,7 +50,11 @@ class FirstSeenWorkload:
             worker.start(self._run(worker))
 
     def final_check(self) -> None:
-        """Retry unanswered calls, then query every key with empty caches to expose lost keys."""
+        """Retry unanswered calls, then add every key to the deduplication set once more.
+
+        If the set has lost a key, it reports that key as new a second time, which fails the checks.
+        Caches are cleared before this last step, so that the answers come from storage.
+        """
         if not self.clients or self._has_lost_data:
             return
         for worker in self.clients:

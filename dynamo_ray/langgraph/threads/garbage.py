@@ -1,8 +1,10 @@
 """Pure functions that decide which stored data of a LangGraph thread can be deleted.
 
-The thread's root record (`head`) names the run number and the key prefixes that are in use. These
-are never reused, so an unused key stays unused, and no decision needs a clock. Callers must list
-the keys *before* they read `head`, or a newly written key could look unused.
+Data keys contain a random prefix, and those of large values also contain the writer's epoch (a
+fencing token). The thread's root record, `head`, holds the current prefixes and epoch. Neither is
+ever reused, so an unused key stays unused, and no decision needs a clock.
+
+Callers must list the keys *before* they read `head`, or a newly written key could look unused.
 """
 
 from __future__ import annotations

@@ -16,9 +16,10 @@ Rank = tuple[str, int]  # an id, and how many places after it
 
 
 def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
-    """Return whether `entry`, an imported or overwritten checkpoint, becomes the latest one.
+    """Return whether `entry`, once stored, is sure to be the last checkpoint in the history.
 
-    `stored` holds ids of existing checkpoints. Only `entry.id` and `entry.parent` are looked up.
+    `latest` is the current last checkpoint. `stored` holds ids of existing checkpoints; only
+    `entry.id` and `entry.parent` are looked up in it.
     """
     if latest is not None and entry.id == latest.id:
         return True

@@ -11,10 +11,11 @@ FIRST_KEYS, GROWTH = 32, 8
 
 
 class PageListing:
-    """A cursor over the keys that store a LangGraph thread's old checkpoints, one batch per key.
+    """A cursor for listing the keys under which a LangGraph thread's old checkpoints are stored.
 
-    The caller lists keys using the cursor's `prefix`, `after` and `limit`, and passes them to
-    `add`. A `namespace` of None selects all checkpoint namespaces.
+    Each key's value holds a group of checkpoints, called a page. The caller lists keys using the
+    cursor's `prefix`, `after` and `limit`, and passes them to `add`. A `namespace` of None selects
+    all checkpoint namespaces.
     """
 
     def __init__(self, keys: ThreadKeys, head: Head, namespace: str | None) -> None:
@@ -36,7 +37,10 @@ class PageListing:
         self._expected = paged.total if namespace in (None, ROOT) else None
 
     def add(self, listed: Sequence[bytes]) -> list[Page]:
-        """Advance past the keys `listed`. Return a Page for each key whose batch is committed."""
+        """Advance the cursor past the keys `listed`, and return them parsed into Page summaries.
+
+        Each key stores a group of old checkpoints. Keys left by uncommitted writes are omitted.
+        """
         pages = [page for page in map(parse_page, listed) if self._is_committed(page)]
         self.is_finished = self.limit is None or len(listed) < self.limit
         if self._expected is not None:

@@ -74,7 +74,11 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """The count of a thread's archived batches, and their highest checkpoint id and log index."""
+    """A summary of the old checkpoints that were moved out of a LangGraph thread's root record.
+
+    They are stored in groups (pages), each under its own key. `total` counts the pages. The other
+    fields are the highest checkpoint id and the highest sequence number in any of them.
+    """
 
     total: int = 0
     highest_id: str = ""

@@ -42,8 +42,11 @@ def checkpoint_entry(
 ) -> tuple[CheckpointEntry, dict[str, Typed], list[str]]:
     """Serialize a LangGraph checkpoint, reusing the already serialized channels in `unchanged`.
 
-    Returns (the record to store, the small channel values, the names of changed channels that hold
-    long lists). Those lists are the candidates for sharing chunks with the parent (splitting.py).
+    Returns a tuple of:
+    - the record to store;
+    - the small channel values embedded in that record, for reuse by the next checkpoint;
+    - the names of changed channels that hold large, unencrypted lists, whose items the caller can
+      deduplicate against the parent checkpoint (splitting.py).
     """
     values = checkpoint["channel_values"]
     small: dict[str, Typed] = {}

@@ -54,7 +54,10 @@ class Snapshot:
         self._add(entry for entry in head.entries if namespace in (None, entry.namespace))
 
     async def latest(self) -> CheckpointEntry | None:
-        """Return the last checkpoint in the history, or None. It need not have the highest id."""
+        """Return the most recent checkpoint, or None if there is none.
+
+        Checkpoints are ordered by when they were first stored, but imported ones by their ids.
+        """
         visible = [one for one in self._checkpoints.values() if not one.is_hidden]
         found = visible if visible and not self._has_read_pages else await self._older_in_log(1)
         last = max(found, key=lambda one: one.number, default=None)
@@ -68,7 +71,10 @@ class Snapshot:
         return [left.pop() for _ in range(min(most, len(left)))]
 
     def is_before(self, entry: CheckpointEntry, other: CheckpointEntry) -> bool:
-        """Return whether checkpoint `entry` precedes `other`. `entry` must come from `older()`."""
+        """Return whether checkpoint `entry` comes before `other` in the thread's history.
+
+        Call `self.older()` at least once first, because it computes the sort order used here.
+        """
         if not self.head.is_unordered:
             return entry.number < other.number
         return self._place(entry) < self._place(other)
@@ -105,7 +111,11 @@ class Snapshot:
     async def find(
         self, namespace: str, checkpoint_id: str, reads_ahead: bool = False
     ) -> CheckpointEntry | None:
-        """Return the checkpoint with this id, or None. Also finds those that a prune has hidden."""
+        """Return the checkpoint with this id, or None.
+
+        Also finds a pruned checkpoint that is still stored because a descendant depends on it. With
+        `reads_ahead`, some older checkpoints are prefetched in the same request.
+        """
         await self.fetch([checkpoint_id], reads_ahead)
         return self._checkpoints.get((namespace, checkpoint_id))
 
@@ -137,7 +147,11 @@ class Snapshot:
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
-        """Fetch the large values that `bodies` refer to, and keep only those in the cache."""
+        """Fetch and cache the separately stored large values that are needed to decode `bodies`.
+
+        Each body is a serialized field of a checkpoint or task write: either inline bytes, or a
+        reference to large values. All other values are evicted from the cache.
+        """
         wanted = set(references(bodies))
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area

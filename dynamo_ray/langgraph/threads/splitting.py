@@ -1,8 +1,9 @@
 """Splits a long serialized list into chunks, so that checkpoints can share the unchanged ones.
 
 Chunk sizes are powers of two, longest first. A list of n bytes has O(log n) chunks. As it grows,
-each byte is stored O(log n) times. A chunk is reused only if all its bytes are unchanged, so
-removed items are not kept. A checkpoint names all its chunks, so reading it needs no ancestor.
+each byte is stored O(log n) times. A checkpoint names all its chunks, so reading it needs no
+ancestor. A chunk is reused only if all its bytes are unchanged. So if the application deletes an
+item from the list, later checkpoints retain none of that item's data.
 
 Readers only concatenate the chunks, so the limits below are not part of the stored format.
 """
@@ -33,7 +34,14 @@ def split_lists(
     parent: Mapping[str, Body],
     writes_page: bool,
 ) -> dict[str, Body]:
-    """Return `channels` with lists split into chunks, reusing the `parent` checkpoint's chunks."""
+    """Split a checkpoint's lists into chunks, reusing unchanged chunks of the `parent` checkpoint.
+
+    `channels` holds the serialized value of each LangGraph state field; an updated copy is
+    returned. `lists` names the fields to split.
+
+    A list's last few items stay inline, which saves the request to store a new chunk. Fewer stay
+    inline if `writes_page` is True, which means that the commit sends such a request anyway.
+    """
     names = [name for name, body in channels.items() if isinstance(body, SplitValue)]
     names += [name for name in lists if name in parent]
     del names[MAX_LISTS:]
@@ -81,7 +89,10 @@ def _part_size(left: int) -> int:
 
 
 def _shared_parts(rest: memoryview, old: Body) -> tuple[list[bytes | BlobRef], list[bytes]]:
-    """Return the chunks of `old` with which the new bytes `rest` begin, and their digests."""
+    """Return the leading chunks of a serialized list that are unchanged, and their digests.
+
+    `old` is the list's previous version. `rest` is its new version, without the header.
+    """
     if not isinstance(old, SplitValue):
         return [], []
     count = 0

@@ -52,7 +52,10 @@ def random_name() -> str:
 
 
 class Thread:
-    """Reads and writes one LangGraph thread (conversation). An existing thread ignores `ttl_s`."""
+    """Reads and writes one LangGraph thread (conversation).
+
+    The constructor's `ttl_s` sets the TTL of a new thread. An existing thread keeps its stored TTL.
+    """
 
     def __init__(
         self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
@@ -145,9 +148,10 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete the thread if it is empty and unused, and return whether it was deleted.
+        """Delete this LangGraph conversation if it is empty and unused. Return True if deleted.
 
-        The caller must collect the thread's garbage first.
+        Unused means that no run owns it, nobody holds its lease, and no prune or copy is under way.
+        Call `collect_garbage` first, to remove the data of its deleted checkpoints.
         """
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:

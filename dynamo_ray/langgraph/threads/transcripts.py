@@ -1,7 +1,7 @@
-"""Rebuilds the full message history of a LangGraph `TranscriptChannel` for each checkpoint.
+"""Expands the message deltas of a LangGraph `TranscriptChannel` into full message lists.
 
-Restoring such a channel requires the full list of messages. But until it has been restored once,
-the channel gives the checkpointer only the newly added messages.
+When saving a checkpoint, LangGraph may pass only the messages added since the previous one. When
+loading, it expects the full list, so each checkpoint must store the full list.
 """
 
 from __future__ import annotations

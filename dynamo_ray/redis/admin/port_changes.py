@@ -1,4 +1,4 @@
-"""Switching a cluster's Redis port on, to another number, or off.
+"""Enables, disables or changes the port on which a cluster serves Redis clients.
 
 A running cluster keeps the port number in Ray's key-value store (redis/port_setting.py), and a
 stopped one in CLUSTER.json. A change writes both.
@@ -77,9 +77,10 @@ def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> N
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
-    """Return the saved cluster settings `stored`, without the Redis port if it was switched off.
+    """Return the cluster settings for a restart, keeping the Redis port off if a user disabled it.
 
-    If `arguments` sets a port, `stored` is returned unchanged.
+    The saved settings `stored` may be stale and still list the port. It is then removed, unless
+    `arguments` explicitly asks for a Redis port.
     """
     port = stored.redis_port
     # Ask Ray's key-value store too: CLUSTER.json is outdated if its last update failed.

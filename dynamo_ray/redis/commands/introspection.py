@@ -149,7 +149,10 @@ def time(session: Session, words: Words) -> list[bytes]:
 
 
 def wait(session: Session, words: Words) -> int:
-    """Run WAIT without blocking: return the minimum number of other replicas with each write."""
+    """Answer Redis's WAIT at once with the size of a majority of the replicas, minus one.
+
+    Every acknowledged write is already on a majority. Redis does not count the primary's copy.
+    """
     if integer(words[1]) < 0 or integer(words[2]) < 0:
         raise CommandError("ERR timeout is negative")
     return session.server.settings.n // 2  # an acknowledged write is already on a majority

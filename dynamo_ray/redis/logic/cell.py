@@ -47,9 +47,10 @@ class Write(NamedTuple):
 
 
 class NeedsRead(Exception):
-    """Raised if a command cannot go on until its key's value or metadata has been read.
+    """Raised to tell the scheduler that a Redis command depends on a key's unread state.
 
-    `shortcut` is an atomic operation with which the replicas can run the command without that read.
+    The scheduler normally reads the key's value or metadata, and reruns the command. If `shortcut`
+    is set, it may instead send that equivalent atomic write, such as an increment, to the replicas.
     """
 
     def __init__(self, shortcut: Write | None = None) -> None:
@@ -178,10 +179,14 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """Propose to run the current command as the atomic write `shortcut`, which needs no read.
+        """Offer the scheduler an atomic write, `shortcut`, in place of a read-modify-write.
 
-        Raises NeedsRead to pass the proposal on, unless the key was already read or changed.
-        An increment shortcut replies with the new total. Others reply 1 if they applied, else 0.
+        Does nothing if the key was already read or changed. Otherwise, stops the current Redis
+        command by raising NeedsRead. The scheduler catches that, and either sends `shortcut` to the
+        replicas, or reads the key and reruns the command.
+
+        If `shortcut` is sent, the client's reply is the new total for an increment. For other
+        writes it is 1 if the write applied, else 0.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:

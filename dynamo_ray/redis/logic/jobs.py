@@ -103,7 +103,7 @@ class Job:
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def end(self) -> None:
-        """Release the memory budget that these commands reserved for the key's new value."""
+        """Release the memory budget, if any, that this job reserved for a large value to write."""
         if self._value_bytes:
             self._budget.add_bytes(-self._value_bytes)
 

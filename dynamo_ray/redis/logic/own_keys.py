@@ -36,7 +36,10 @@ def is_own(key: bytes) -> bool:
 
 
 def may_be_own(key: bytes) -> bool:
-    """Return whether only the key's value can tell if it holds dynamo_ray's internal data."""
+    """Return whether the name `key` is ambiguous: it could be an internal key or a user's key.
+
+    If True, check the key's value with `is_own_with`. If False, `is_own` can decide from the name.
+    """
     return b"/" in key and kind_of(key) in AMBIGUOUS
 
 

@@ -1,17 +1,15 @@
 """The state machine that schedules the commands of all Redis connections of a coordinator.
 
-A *job* is one connection's commands (*steps*) on one key. It runs on a *cell*, a local copy of the
-key. A read-only job needs one get. A job that writes becomes a blind write or an atomic operation
-(a *shortcut*) if possible. Otherwise it needs a get and a conditional write, and starts again if
-the key has changed in between.
+A *job* is one connection's commands on one key. In general, a job reads the key and runs on a local
+copy. Any change is written back by compare-and-set, and the job starts again on a conflict. Simple
+writes, such as overwrites and increments, skip the read.
 
-Writes to a key run one batch (*turn*) at a time, and all waiting jobs join the next batch. So a
-contended key costs one read and one write per batch (no read if all jobs overwrite it, or all add
-to it), and this coordinator's clients never conflict with each other. A job is answered only when
-the write that includes it is acknowledged (rule conditional-commands).
+Each key has one write in progress at a time, so this coordinator's clients never conflict with each
+other. Jobs that arrive meanwhile are combined into the next write. A job is answered only when its
+write is acknowledged (rule conditional-commands in docs/internals/invariants.md).
 
-A single SET or increment of an idle key (a *plain write*) takes a fast path, without a job or cell.
-If it times out or fails, it is converted to a job and handled like any other.
+To save CPU time, a single SET or increment of an idle key is sent without creating a job (see
+PlainWrite). If it times out or fails, it is converted to a job and handled like any other.
 """
 
 from __future__ import annotations
@@ -114,7 +112,10 @@ class Scheduler:
             self._new_plain[key] = plain
 
     def advance(self, now: float, wall_ms: int) -> list[Request]:
-        """Return requests to send to the coordinator. Call after each event and at `wakes_at`."""
+        """Turn queued Redis commands into read and write batches, and return those ready to send.
+
+        Call this after adding commands or handling a reply, and at the time `self.wakes_at`.
+        """
         self._set_time(now, wall_ms)
         while self._with_invalid_key:
             # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
@@ -179,7 +180,11 @@ class Scheduler:
     # ---- turns
 
     def _queue_of(self, key: bytes) -> KeyQueue:
-        """Get or create the key's write queue, in which a pending fast-path write comes first."""
+        """Get or create the queue of Redis commands that wait to write `key`.
+
+        A lone SET or increment runs without a queue. If one is in flight, the new queue waits for
+        its reply. If one is still unsent, it becomes the first in the queue.
+        """
         queue = self._writers.get(key)
         if queue is not None:
             return queue
@@ -218,7 +223,10 @@ class Scheduler:
                 self._queue_write(row)
 
     def _all_without_read(self, key: bytes, jobs: list[Job]) -> list[Row] | None:
-        """Return writes that run `jobs` without a read, or None if the key should be read first."""
+        """Translate the Redis commands in `jobs` into writes that need no prior read of `key`.
+
+        Returns None if reading the key first is necessary or cheaper.
+        """
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
         prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries

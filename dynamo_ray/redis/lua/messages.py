@@ -36,10 +36,10 @@ class Inputs(NamedTuple):
 
 
 class Exit(IntEnum):
-    """The outcome of a Lua script, as its worker process reports it.
+    """The status code with which a worker process reports how a Lua script ended.
 
-    The worker receives (CPU time left, source, Inputs), where Inputs is None for a syntax check. It
-    responds with (Exit, reply or error text, the key's new state if changed, CPU time used).
+    It is the first field of the worker's response. The other fields are the reply or error text,
+    the new state of the script's Redis key if it changed, and the CPU time used.
     """
 
     DONE = auto()  # with the script's reply

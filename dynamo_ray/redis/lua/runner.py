@@ -46,7 +46,10 @@ def check_syntax(source: bytes, budget: Budget) -> None:
 def run(
     script: Script, keys: Words, arguments: Words, cell: Cell | None, limits: Limits, budget: Budget
 ) -> Reply:
-    """Run a Lua script on the key in `cell`, and return the reply. Raises NeedsRead, OverBudget.
+    """Run a Lua script against `cell`, the local copy of its Redis key, and return the reply.
+
+    Raises NeedsRead if the key must first be fetched from the replicas. Raises OverBudget if the
+    client's commands have used up their CPU or memory `budget`.
 
     As in Redis, an error in the script does not undo earlier writes. But exceeding a limit or using
     an unsupported feature aborts the script, even inside `pcall`, and discards its writes.

@@ -31,7 +31,11 @@ class ScriptCommands:
         self._may_write = may_write
 
     def run(self, words: Words) -> Reply:
-        """Run a Lua script's `redis.call` and return the reply. Raises CommandError, NeedsRead."""
+        """Run the command that a Lua script passed to `redis.call`, and return the reply.
+
+        Raises CommandError if the command fails or is not allowed. Raises NeedsRead if the
+        command's key must first be fetched from the replicas.
+        """
         command = COMMANDS.get(words[0].upper())
         if command is None:
             raise refusals.unknown(words)

@@ -67,9 +67,10 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Open the coordinator's C fast path to application threads while `loop` is idle.
+        """Let application threads call the in-process coordinator directly, bypassing `loop`.
 
-        Returns the connection object that they must use, or None if that is not possible now.
+        Call this just before the event loop sleeps; the permission ends when it wakes. Returns the
+        connection for the threads to use, or None if direct calls are not possible now.
         """
         if self._fast_path is None or not self.connected:
             return None

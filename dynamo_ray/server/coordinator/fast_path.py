@@ -207,7 +207,11 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Open the C fast path to application threads while `loop` is idle. True on success."""
+        """Let application threads send their requests to the nodes themselves until `loop` wakes.
+
+        `local` is their connection to this coordinator, which runs in the application's process.
+        Returns False if requests must still go through the event loop.
+        """
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Caller threads may read a reply late. For a ping, that would distort the node's clock
@@ -233,7 +237,8 @@ class CoordinatorFastPath:
     def _admit_waiting(self, before: float) -> bool:
         """Move one queued request from the C fast path to Python. Return whether one was moved.
 
-        A request is moved only if C cannot serve it, or if it arrived before the time `before`.
+        Requests that C cannot serve go first. To prevent starvation, other requests are moved too
+        if they have waited too long: `before` is the cutoff for their monotonic arrival time.
         """
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
@@ -251,7 +256,11 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Move queued requests from C to Python, one at a time, while C has none in flight."""
+        """Keep the C fast path's request queue from stalling, by serving its requests in Python.
+
+        While C has no request in flight, no reply will arrive to make it start the next one. This
+        task ends when the queue is empty, or when C has a request in flight again.
+        """
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -434,7 +443,10 @@ class CoordinatorFastPath:
 
 
 def _reads(kind: int, weight: int) -> int:
-    """Return how many keys a request reads, as derived from its `weight`, or 0 for a write."""
+    """Return how many keys a request reads, or 0 for a write.
+
+    `weight` is the request's cost for admission control, which for a read is KEY_COST per key.
+    """
     return 0 if kind in WRITES else weight // KEY_COST
 
 

@@ -167,11 +167,11 @@ def try_write(what: str, write: Callable[..., None], *args: Any) -> bool:
 
 
 def end_process(error: Exception) -> NoReturn:
-    """Log `error` and exit the process. Used after a failed fsync.
+    """Log `error` and exit the process after a failed fsync.
 
     Continuing is unsafe, because the kernel may have dropped the unwritten data, and a second fsync
     could still report success. After the restart, the node treats its partitions as possibly
-    incomplete (rule proven-copies).
+    incomplete. See the rule proven-copies in docs/internals/invariants.md.
     """
     text = f"{error}; the node stops now, because it cannot guarantee that data is on disk"
     _log.critical("%s", text)

@@ -112,16 +112,23 @@ class NodeFastPath:
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
     ) -> None:
-        """Update the node after the C fast path appended `changes` (`logged` bytes) to the log."""
+        """Bring Python's bookkeeping up to date after the C fast path appended to the node's log.
+
+        `changes` are the appended writes, and `logged` is their size in bytes. `size` is the log
+        segment's new length, and `position` is its last sequence number. `is_torn` means that the
+        last append failed midway and must be truncated.
+        """
         self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
             self._log.storage.appended = self._node.on_inline_logged(changes)
             self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
-        """Update the node's Python state after the C fast path has served a batch of requests.
+        """Return control of the node to Python after the C fast path has served some requests.
 
-        `deferred` is the connection whose writes Python must still log and answer, if any.
+        `longest_s` is the longest time for which C blocked the event loop. If C left writes for
+        Python to log and answer, `deferred` is the connection that they came from, and `began` is
+        the monotonic time at which C started on them.
         """
         self._node.on_inline_ended()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)

@@ -1,7 +1,7 @@
-"""Finds out which storage node opened each incoming connection, to avoid redundant pings.
+"""Finds out which storage node opened each incoming connection, by asking for its address.
 
-Each pair of nodes has two connections, one opened by each, but only one node needs to send pings.
-The handshake does not identify the connecting node, so this node asks it for its address.
+Pings that arrive on the connection then prove that this peer is alive, which saves pinging it back.
+Asking is necessary because the handshake does not identify the peer.
 """
 
 from __future__ import annotations

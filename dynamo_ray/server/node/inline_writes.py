@@ -50,7 +50,10 @@ class BorrowedPeers(dict[bytes, Connection | None]):
 
 
 class BorrowedOwner(NamedTuple):
-    """The objects that C needs for linearizable writes. The field order must match the C struct."""
+    """A node's Paxos handlers, queues and message types, lent to C to serve linearizable writes.
+
+    The field order must match the C struct.
+    """
 
     lender: InlineWrites
     me: bytes
@@ -111,9 +114,10 @@ class InlineWrites:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
 
     def take_back(self, deferred: list[Effect], log: BorrowedVoteLog | None, *end: int) -> None:
-        """Update the log and the connections after the C fast path has served Paxos writes.
+        """Take back the log and the peer connections that were lent to C code for Paxos writes.
 
-        Also performs the `deferred` effects, which C left to Python. `end` says where `log` ends.
+        Then performs `deferred`, the actions that C left to Python. `end` is the log's new state:
+        (file size, sequence number, bytes still being written).
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
@@ -121,6 +125,9 @@ class InlineWrites:
 
 
 def _on_answer(on_peer: Callable[..., None], sent: tuple[bytes, Accept], *answer: Any) -> None:
-    """Call `on_peer` with the decoded reply to a request that C code sent, or with a Failure."""
+    """Pass a peer's reply to a Paxos Accept on to the callback `on_peer(node, accept, reply)`.
+
+    `sent` is (node, accept). `answer` is either the reply, which is decoded first, or a Failure.
+    """
     on_end = partial(on_peer, *sent)
     (on_end if len(answer) == 1 else decoding(on_end))(*answer)

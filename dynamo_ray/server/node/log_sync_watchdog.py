@@ -68,11 +68,13 @@ class LogSyncWatchdog:
 
 
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
-    """Fsync the log of a node that has exited, and record on disk that the log is complete.
+    """Fsync the log of a node process that has exited, and record on disk that it is complete.
 
-    Returns False if another process, such as the restarted node, holds the lock file `lock`.
-    `earlier` is the incarnation id of the run before the one that exited. A log that still has
-    this id is not marked complete, because the earlier run may have lost writes.
+    Returns False if another process holds the lock file `lock`.
+
+    `earlier` is the incarnation id that `data_dir` held when the exited process was launched. If
+    that id is still there, the process died during startup. The log is then not marked complete,
+    because an older crash may have lost writes.
     """
     disk = RealDisk(data_dir, create=False)
     try:

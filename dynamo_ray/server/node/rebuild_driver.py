@@ -44,7 +44,10 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Handle the local node's reply to a page of rebuilt keys. `call` is their partition."""
+        """Handle the local node's reply to a request to store keys fetched from another replica.
+
+        `call` is the number of the partition being rebuilt.
+        """
         # The driver poses as a Connection when it submits a page, so the reply arrives here.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 

@@ -111,9 +111,10 @@ class RegisterStore:
         durably(mark_voted, self._home)
 
     async def begin_queued(self) -> bool:
-        """Wait for all queued writes, and then record on disk that this node takes part in Paxos.
+        """Record on disk that this node may cast Paxos votes, so a restart can detect lost votes.
 
-        Returns False if the store is closed. Raises WriteFailedError if the disk is full.
+        Waits for all queued disk writes first. Returns False if the store is closed. Raises
+        WriteFailedError if the disk is full.
         """
         if self.is_closed:
             return False

@@ -37,7 +37,7 @@ class BorrowedVoteLog(NamedTuple):
 
 
 class SyncedAppends:
-    """Appends and fsyncs batches of Paxos votes in a C thread, while `writer` queues new ones."""
+    """Appends batches of Paxos votes to the log, and fsyncs them, in a background C thread."""
 
     _log: DurableLog
 
@@ -63,9 +63,11 @@ class SyncedAppends:
         return frame is not None
 
     def lend(self, log: DurableLog, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:
-        """Hand the log of Paxos votes to C code until `take_back`; return the state for appending.
+        """Hand the log of Paxos votes over to the C fast path, until `take_back` is called.
 
-        Returns None if Python has pending work on the log, or if C code cannot append to it.
+        Returns a handle for appending about `max_bytes`. Returns None if Python has pending work on
+        the log, or if C cannot append to it. `bind` is a callback that subscribes the fast path to
+        fsync completions; it is called only the first time.
         """
         is_needed = self._writer.has_jobs or (self._writer.is_busy and not self._writing)
         if is_needed or (ready := self._prepare(log, max_bytes)) is None:

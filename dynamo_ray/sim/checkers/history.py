@@ -192,9 +192,10 @@ class History:
     def on_logged(
         self, node: str, at: int, key: bytes, state: bytes, recovers: bool = True
     ) -> None:
-        """Record that `node` logged a state, and check that no two versions share an id (dot).
+        """Record that `node` logged a key's state; check that no two versions share an id (dot).
 
-        If `recovers` is True, the writes in `state` no longer count as lost.
+        If `recovers` is True, writes found in `state` no longer count as lost. Pass False if `node`
+        has been removed from the cluster, since the cluster cannot rely on its data.
         """
         if self.lost and recovers:
             # A write that counted as lost may still have been in flight to this node.
@@ -267,9 +268,10 @@ class History:
         return has_forgotten
 
     def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
-        """Return vector clocks that together cover all writes of `key` that have not been lost.
+        """Return vector clocks that cover the writes of `key` that are stored or properly removed.
 
-        The clocks cover the writes in the nodes' `states`, and those that were garbage-collected.
+        These are the writes covered by the nodes' `states`, plus those that garbage collection
+        removed on purpose. The checker uses the clocks to tell such writes from data loss.
         """
         clocks = list(map(_clock, states))
         for one in reversed(self.reaped.get(key, ())):

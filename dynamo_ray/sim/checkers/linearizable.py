@@ -60,12 +60,12 @@ class Operation:
     """An operation on a linearizable key, with its reply. All times must come from one clock.
 
     - `value` is the value to put, or the number to add.
-    - `condition` is the version number that the key must have, or 0 if the key must be absent.
-      IF_PRESENT accepts any value, or only `expected` if that is given.
+    - `condition` is a required version number, 0 (key must be absent) or IF_PRESENT (must exist).
+    - `expected`, if given with IF_PRESENT, is the value that the key must have.
     - `ttl` is the value's lifetime. For an add, it applies only if the key was absent.
     - `version` is the version number in the reply: 0 for an absent key, None if the reply has none.
     - `shown` is the value in the reply, such as the value read or the sum after an add, or None.
-    - `is_redis` is True for a Redis command, which may share its version with the previous write.
+    - `is_redis` marks a Redis command. Several can be batched into one write, with one version.
     """
 
     client: str
@@ -144,7 +144,11 @@ class _State(NamedTuple):
 
 
 def _with_version(state: _State, version: int) -> _State | None:
-    """Return a key's `state` narrowed to version number `version`, or None if they conflict."""
+    """Return a key's modelled `state`, updated with the observation that its version is `version`.
+
+    Before that, the model may know only a lower bound on the version. Returns None if the
+    observation contradicts `state`. Version 0 means that the key is absent.
+    """
     if state.value is None or version == 0:
         return state if state.value is None and version == 0 else None
     if state.is_exact:
@@ -349,8 +353,8 @@ class _Search:
     def _candidates(self, place: _SearchNode) -> tuple[list[int], float, int]:
         """Find the operations that may be linearized next, given the search state `place`.
 
-        Returns (their indexes, a deadline, the index of the first operation called after the
-        deadline). One of the candidates must take effect by the deadline.
+        Returns (their indexes, the earliest time at which one of them returned, the index of the
+        first operation invoked after that time).
         """
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
@@ -586,10 +590,10 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
 
 
 def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
-    """Return the operations `answers`, plus made-up writes that other clients could have sent.
+    """Return `answers`, an excerpt of a history, plus made-up writes that stand in for the rest.
 
-    Each made-up write may take effect at any time, or never. If even this history is not
-    linearizable, the replies in `answers` contradict each other.
+    Each made-up write may take effect at any time, or never. If the result is still not
+    linearizable, the excerpt alone proves the violation.
     """
     values = {one.shown for one in answers} | {one.expected for one in answers}
     values |= {b"0", b"no number"}

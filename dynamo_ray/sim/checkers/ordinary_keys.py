@@ -362,7 +362,11 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
 
 
 def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
-    """Return whether the clock of `observed`, or of any logged state, covers version `minted`."""
+    """Return whether the write `minted` is reflected in a logged state or in the state `observed`.
+
+    A key's state reflects a write if its vector clock covers the write's version. The logs of all
+    nodes count. `observed` is the state being checked, such as a read's result.
+    """
     # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
     # context, the retry replaces only what the next node holds (rule put-modes).
     logged = (event.state for event in oracle.history.states.get(minted.key, ()))

@@ -1,4 +1,4 @@
-"""Observes a simulated node, and records the versions it creates, its log writes and its losses."""
+"""Records which versions a simulated node creates, what it logs, and which data it loses."""
 
 from __future__ import annotations
 
@@ -311,7 +311,7 @@ class Witness:
         return None
 
     def check_reply(self, request: Any, message: Any) -> None:
-        """Check that the node logged the states in its reply `message` before it sent the reply."""
+        """Check that a node's reply returns or acknowledges only data already in its commit log."""
         host = self._host
         level = host.cluster.durability
         durable = level.survives_power or (isinstance(request, Merge) and request.durable)

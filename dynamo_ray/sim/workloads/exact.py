@@ -280,7 +280,10 @@ class ExactWorkload:
             )
 
     def history_of(self, key: bytes) -> ExactHistory:
-        """Return the history that records operations on `key`, or a dummy if its data was lost."""
+        """Return the history in which to record operations on `key` for the linearizability check.
+
+        If the key's partition has lost data, returns a throwaway history that is never checked.
+        """
         # If data loss was accepted for the key, its earlier history no longer applies.
         is_lost = partition_of(key, self.plan.partitions) in self.history.lost
         return ExactHistory() if is_lost else self.history

@@ -1,7 +1,8 @@
-"""A simulation of exact keys only, using the C extension. Runs are short, to allow many seeds.
+"""Simulates a cluster that serves only linearizable ("exact") keys, using the C extension.
 
-The clients send their operations at almost the same moments, to provoke conflicts. They move from
-one group of keys to the next, and return to a group while its garbage is being collected.
+Runs are short, to allow many seeds. The clients send their operations at almost the same moments,
+to provoke conflicts. They move from one group of keys to the next, and return to a group while its
+garbage is being collected.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ class ContendedWorkload(ExactWorkload):
 
 
 class ExactRun(Run):
-    """A run with exact keys only. Counts expiries, purged tombstones and Paxos rounds run in C."""
+    """A simulation run in which clients use only linearizable ("exact") keys.
+
+    It also counts expired values, purged tombstones, and Paxos rounds that the C extension handled.
+    """
 
     exact_workload = ContendedWorkload
 
@@ -90,7 +94,11 @@ class ExactRun(Run):
 
 
 def run_exact(seed: int, ladder: bool = True, **changes: Any) -> Result:
-    """Simulate one seed with exact keys only. `ladder` and `changes` are as in `run_seed`."""
+    """Run the simulation for one seed, using only linearizable ("exact") keys.
+
+    `changes` overrides the randomly chosen parameters (the fields of Plan). With `ladder`, a failed
+    run is repeated to draw a sequence diagram.
+    """
     rng = World(seed).stream("exact only")
     plan = replace(draw_exact_plan(rng), **changes)
     return ExactRun.simulate(seed, plan, draw_exact_faults(plan, rng), ladder)

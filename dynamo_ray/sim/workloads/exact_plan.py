@@ -1,4 +1,4 @@
-"""Draws the parameters and faults of a short run with exact keys only (exact_only.py)."""
+"""Picks random parameters and faults for a short simulation of linearizable ("exact") keys."""
 
 from __future__ import annotations
 

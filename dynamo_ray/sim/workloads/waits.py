@@ -135,7 +135,10 @@ class WaitingWorkload(ExactWorkload):
             self._problems.append(f"idle waits caused {count} requests in {IDLE_S:g} s")
 
     async def _wake(self, driver: ExactWorker) -> None:
-        """Check that waiting clients missed no change, and wake on put, delete and expiry."""
+        """Check that clients waiting on a key are up to date and get woken by each kind of change.
+
+        `driver` is the client that makes the changes: a put, a delete, and a put that expires.
+        """
         steps = (Kind.GET, None, 0), (Kind.PUT, b"1", 0), (Kind.DELETE, None, 0)
         calls: list[ExactCall] = []
         for kind, value, ttl_ms in (*steps, (Kind.PUT, b"2", LEASE_MS)):

@@ -29,7 +29,10 @@ class Cipher(Protocol):
 
 
 class PythonCipher:
-    """The fallback Cipher, using `ssl`. Other threads and signal handlers can run during a call."""
+    """Encrypts and decrypts TLS records with the `ssl` module, if the C cipher is unavailable.
+
+    Its calls are not atomic, so use it only from the event loop's thread.
+    """
 
     def __init__(
         self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO

@@ -1,8 +1,8 @@
-"""A TLS transport, layered over an event loop's TCP transport, whose socket C code can also use.
+"""A TLS transport that lets Python and the C extension share one encrypted connection.
 
-The TLS transports of asyncio and uvloop keep data in private buffers, which the C fast path cannot
-reach. This transport buffers only an incomplete TLS record, inside its Cipher object. The fast path
-therefore needs only the socket and that object to continue the stream.
+The TLS transports of asyncio and uvloop keep data in private buffers, which C code cannot reach.
+This one wraps the event loop's TCP transport, and buffers only an incomplete TLS record, inside its
+Cipher object. So the socket and that object are all that C code needs to continue the stream.
 """
 
 from __future__ import annotations
