@@ -347,7 +347,7 @@ class Store:
         The sender gives up ownership only after this (rule synced-transfer in
         docs/internals/invariants.md). `promises` maps each partition to the (replica slot,
         generation) that this node will own. A slot's generation increases with each change of
-        owner.
+        owner. This also marks the partitions as complete.
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}

@@ -1,6 +1,6 @@
 """Reads and writes the file VIEW, in which a node saves its view of the membership and ring.
 
-When a node hands a partition over to another node, it saves that decision before gossiping it. So
+A node saves each change to the ownership of its partition replicas before gossiping the change. So
 it cannot announce a different one after a restart (rule single-writer in
 docs/internals/invariants.md). If the file is damaged, the node relearns the view from its peers.
 """

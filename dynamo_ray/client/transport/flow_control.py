@@ -146,7 +146,8 @@ class FlowControl:
         """Return the total time limit of a multi-request call such as `update`, or None for none.
 
         A `timeout_s` that the user chose covers the whole call, and is returned unchanged. The
-        default time-out applies to each request separately, so it sets no total limit.
+        default time-out applies to each request separately, so it sets no total limit. A value
+        equal to the cluster's default counts as the default, even if the user chose it.
         """
         return None if self._is_default(timeout_s) else timeout_s
 

@@ -19,7 +19,8 @@ class BatchPolicy(NamedTuple):
 
     max_in_flight  sending pauses while this many requests are in flight
     max_fresh      sending also pauses while this many recent requests are in flight
-    fresh_s        how many seconds a request counts as recent
+    fresh_s        the seconds a request counts as recent; a hung node delays other keys only
+                   this long
     gathered       the range of target sizes: a smaller target means no wait, a larger one is capped
     gather_share   the longest wait after a reply, as a fraction of that request's duration
     max_gather_s   the longest wait after a reply, in seconds

@@ -71,7 +71,8 @@ class ExactClient:
     clocks elsewhere cannot affect when this client's values expire.
 
     With `reports_ended`, requests tell replicas which writes have finished, so that they can
-    forget those ids early.
+    forget those ids early. Otherwise each id is kept until it expires, which suits keys that are
+    rarely rewritten.
     """
 
     def __init__(

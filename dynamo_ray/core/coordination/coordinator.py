@@ -63,6 +63,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         The fast path bypasses Python's admission control, and enforces these limits instead.
         `exact_weight` is the byte limit for linearizable writes.
         """
+        # The limits are too small to affect admission control or fairness between clients, so the
+        # C code need not report each request. It reports only totals, to `on_inline_ended`.
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):
             return Allowance(0, 0, 0)  # `allows_fast_path` decides on each request

@@ -53,6 +53,6 @@ class DelayedRepairs:
         return with_rows(repair, COLUMNS[Merge], rows) if rows else None
 
     def on_tick(self) -> list[list[bytes]]:
-        """Return the keys whose delayed read repair is due, in batches of limited size."""
+        """Return the keys whose delayed read repair is due, in batches that each fit one reply."""
         due, self._due, self._new = self._due, self._new, {}
         return list(batches_of(sorted(due.items()), BATCH_KEYS, self._batch_bytes))

@@ -75,7 +75,7 @@ class Recovery:
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
-        """Recover a partition's Paxos state from the leftover copies on its former owners.
+        """Recover a partition's Paxos state from the copies that other nodes kept after transfers.
 
         Such copies are used only with replication factor 1, where there is no other replica to ask.
         Outdated copies are skipped, as they could revive deleted keys. A copy is outdated if its

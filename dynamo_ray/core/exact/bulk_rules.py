@@ -6,7 +6,8 @@ Skipping is safe with two kinds of ballot:
 - *Conditional* (only if N <= 3, where two replicas are a majority): the proposer prepares only at
   its own replica, and sends the ballot last accepted there (the *base*) with the new value. Another
   replica promises and accepts in one step, after two checks: the new ballot must be higher than
-  any it has promised, and it must not have accepted a ballot higher than the base.
+  any it has promised, and it must not have accepted a ballot higher than the base. For a key that
+  neither replica holds, there is a third check, against garbage collection (`_follows_watermark`).
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -78,6 +79,8 @@ class BulkRules:
 
         `rows` selects writes from `message`, at most one per key. New values are computed from the
         local `acceptor`'s state. Writes that get no proposal need a full Paxos round.
+
+        If a majority has not promised a key's ballot in advance, `acceptor` promises a new one.
         """
         proposals, size = list[Proposal](), 0
         for row in rows:

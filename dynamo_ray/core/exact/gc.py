@@ -4,6 +4,9 @@ An expired value is replaced with a tombstone. A tombstone is removed once the w
 no longer be retried. For small values, a busy node postpones the first step and does both together,
 which saves a Paxos round.
 
+Keys are indexed by due time when they change, at startup and after a transfer. A value without a
+TTL is not indexed, and costs nothing.
+
 Keys that are due go to `Remover` in batches per partition, because each removal also logs the
 partition's metadata. The batches grow with the client load, to keep up with writes.
 

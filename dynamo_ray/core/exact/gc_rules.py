@@ -107,7 +107,7 @@ class GarbageRules:
         """Return Paxos proposals that replace expired values with tombstones.
 
         A value counts as expired only if its whole TTL has passed on this node's own timer.
-        `conditional` is the ballot to propose with (counter and node id). The proposals skip the
+        `conditional` is the end of each ballot (counter and node id). The proposals skip the
         prepare phase, so a replica accepts them only if it has no newer value (bulk_rules.py).
         """
         proposals = Tombstones([], [], [], [], [], [])

@@ -91,7 +91,7 @@ class PaxosRound:
 
     @property
     def refuses_proposed_write(self) -> bool:
-        """Whether a write that was proposed in an earlier Paxos round now fails its condition.
+        """Whether a write that was proposed in an earlier Paxos round is rejected in this one.
 
         An acceptor may still hold the earlier proposal, which could commit later. To supersede it,
         this round must run its accept phase even if the key's value is unchanged.

@@ -27,7 +27,8 @@ def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[by
 
     Bandwidth is limited per machine. So senders are counted at `me`'s machine and at each machine
     that it sends to, and the highest count is returned. The count can be fractional, because a
-    sender may divide its traffic among several machines.
+    sender may divide its traffic among several machines. Transfers from or to unreachable nodes are
+    ignored.
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}

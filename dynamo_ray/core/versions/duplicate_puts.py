@@ -130,7 +130,7 @@ def visible_state(state: bytes, now_ms: int) -> bytes:
     """Return a key's `state` with each value that clients must not see replaced by its hash.
 
     Clients must not see expired values, or leftover duplicates of a put that has been overwritten.
-    The hashes let replicas still be compared.
+    The hashes let replicas still be compared. `now_ms` is the wall time.
     """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)

@@ -1,7 +1,7 @@
 """Serves prefix queries (key listings) at a coordinator, using core/scan/ranging.py.
 
 These queries bypass the state machine for gets and puts, but use the same connections to the nodes.
-They are safe to retry.
+They are safe to retry, because they change no live data.
 """
 
 from __future__ import annotations
