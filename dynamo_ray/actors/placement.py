@@ -116,7 +116,7 @@ def short_waits() -> Iterator[None]:
 
 
 def named_disks(folder: str) -> list[Machine]:
-    """Return the reachable storage machines, found by looking in `folder` on each Ray node.
+    """Return a `--spread` cluster's reachable machines, by looking in `folder` on each Ray node.
 
     `folder` is the data directory. On a storage machine, it has a file with the machine's name.
     """
@@ -131,7 +131,7 @@ def named_disks(folder: str) -> list[Machine]:
 def spread_machines(
     folder: str, copies: int = 0, only: Collection[str] | None = None
 ) -> list[Machine]:
-    """Return the machines that can store a multi-machine cluster's data in their local `folder`.
+    """Return the machines that can store a `--spread` cluster's data in their local `folder`.
 
     A machine is identified by a name stored in `folder`. Machines that have none yet are returned
     with a generated name, which is not saved here. `only` limits these newcomers to the given Ray

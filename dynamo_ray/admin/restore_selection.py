@@ -16,7 +16,7 @@ EXAMPLES = 5
 
 
 def own_prefix(key: bytes) -> bytes:
-    """Return the prefix option that a user should give to restore `key` from a backup.
+    """Return the prefix option that a user should give to restore the linearizable `key`.
 
     For a LangGraph thread or a deduplication set, this is the key plus a slash. As a special case,
     a restore takes `t1/` to include the key `t1`. Plain `t1` would also match `t10`.

@@ -3,8 +3,8 @@
 A set is stored as an append-only log, plus a separate key that points to the log. A non-empty log
 without this pointer key counts as damaged, unless it has a deletion marker.
 
-A half-created or half-deleted set must not look damaged. So creation writes an empty log before the
-pointer key. Deletion writes the marker first, and removes it last.
+A half-created or half-deleted set must not look damaged. So creation writes an empty log and its
+checksum before the pointer key. Deletion writes the marker first, and removes it last.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         """Lend `connections` to application threads, to do their own I/O while the loop sleeps.
 
         `local` is the threads' connection to the in-process coordinator. `has_calls` says whether
-        that coordinator has requests in flight.
+        that coordinator's C fast path has requests in flight.
 
         Returns True on success. Call this only from the callback registered with `call_on_wait`.
         """

@@ -4,11 +4,13 @@ A delta is stored as a new sibling of the key. It is cheap to write, but slows l
 and a key can have only `limits.siblings` siblings.
 
 Concurrent compactions are safe, but each leaves a copy of the whole value. So before compacting a
-large value, a client announces it in a sibling (a *notice*). Only the earliest announcer proceeds.
+large value, a client announces it in a sibling (a *notice*) and reads the key again. Only the
+earliest announcer proceeds.
 
 With a TTL, every update needs a compaction, or else the siblings would expire at different times.
 Concurrent writers can share one: they store their deltas, and wait while one client compacts. Once
-W nodes have the result, that client tells them so by writing an empty sibling (a *receipt*).
+W nodes have the result, that client tells them so by writing an empty sibling (a *receipt*). Seeing
+the result in a read is not enough, because it may have reached only one node.
 """
 
 from __future__ import annotations

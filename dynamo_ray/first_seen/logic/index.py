@@ -1,9 +1,9 @@
-"""A deduplication set's index, which maps each key's digest to the request that added it.
+"""A deduplication set's index, which maps each key's digest to the call that added it.
 
 A dict would take four times the memory, and would block the coordinator for seconds whenever it
 grows. This table uses linear hashing (Litwin, 1980), so it grows by one bucket at a time. A bucket
 is a byte string of records, searched with `rfind`. Each record is a 16-byte digest, followed by a
-u32 index into a separate array of request ids.
+u32 index into a separate array of call ids.
 """
 
 from __future__ import annotations

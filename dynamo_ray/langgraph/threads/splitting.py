@@ -37,7 +37,8 @@ def split_lists(
     """Split a checkpoint's lists into chunks, reusing unchanged chunks of the `parent` checkpoint.
 
     `channels` holds the serialized value of each LangGraph state field; an updated copy is
-    returned. `lists` names the fields to split.
+    returned. `lists` names the fields that may be split. A field is split only if `parent` has it
+    too, and at most MAX_LISTS fields are.
 
     A list's last few items stay inline, which saves the request to store a new chunk. Fewer stay
     inline if `writes_page` is True, which means that the commit sends such a request anyway.

@@ -1,7 +1,7 @@
 """Expands the message deltas of a LangGraph `TranscriptChannel` into full message lists.
 
-When saving a checkpoint, LangGraph may pass only the messages added since the previous one. When
-loading, it expects the full list, so each checkpoint must store the full list.
+Until the channel has been loaded from a checkpoint once, it passes only the newly added messages to
+be saved. When loading, it expects the full list, so each checkpoint must store the full list.
 """
 
 from __future__ import annotations

@@ -4,9 +4,11 @@ A *job* is one connection's commands on one key. In general, a job reads the key
 copy. Any change is written back by compare-and-set, and the job starts again on a conflict. Simple
 writes, such as overwrites and increments, skip the read.
 
-Each key has one write in progress at a time, so this coordinator's clients never conflict with each
-other. Jobs that arrive meanwhile are combined into the next write. A job is answered only when its
-write is acknowledged (rule conditional-commands in docs/internals/invariants.md).
+Jobs that write a key run one batch (a *turn*) at a time, so this coordinator's clients never
+conflict with each other. Jobs that arrive meanwhile wait for a later turn. A turn shares one read
+and one write among its jobs; if it skips the read, it may send several writes at once. A job is
+answered only when its write is acknowledged (rule conditional-commands in
+docs/internals/invariants.md).
 
 To save CPU time, a single SET or increment of an idle key is sent without creating a job (see
 PlainWrite). If it times out or fails, it is converted to a job and handled like any other.
@@ -182,8 +184,8 @@ class Scheduler:
     def _queue_of(self, key: bytes) -> KeyQueue:
         """Get or create the queue of Redis commands that wait to write `key`.
 
-        A lone SET or increment runs without a queue. If one is in flight, the new queue waits for
-        its reply. If one is still unsent, it becomes the first in the queue.
+        A lone SET or increment runs without a queue. If `advance` has already picked one up, the
+        new queue waits for its reply. One added since then becomes the first in the queue.
         """
         queue = self._writers.get(key)
         if queue is not None:

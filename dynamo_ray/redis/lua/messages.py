@@ -2,6 +2,9 @@
 
 Each message is a msgpack array. A Redis reply is encoded as None, an integer, bytes, a list of
 replies, or a map with the single field `ok` or `err`.
+
+A request is (CPU time left, source, Inputs), where Inputs is None for a syntax check. For the
+response, see Exit.
 """
 
 from __future__ import annotations

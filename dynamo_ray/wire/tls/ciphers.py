@@ -31,7 +31,8 @@ class Cipher(Protocol):
 class PythonCipher:
     """Encrypts and decrypts TLS records with the `ssl` module, if the C cipher is unavailable.
 
-    Its calls are not atomic, so use it only from the event loop's thread.
+    Other threads and signal handlers can run during its calls, so use it only from the event loop's
+    thread.
     """
 
     def __init__(
