@@ -9,6 +9,7 @@ other nodes. To avoid both, it takes a snapshot early if its log is too large fo
 from __future__ import annotations
 
 from collections.abc import Iterable, Sized
+from dataclasses import replace
 from math import ceil
 
 from dynamo_ray.core.settings import MIB
@@ -24,25 +25,25 @@ RESUME_RATIO = 1.1
 
 @value
 class DiskSpace:
-    """A measurement of a node's disk usage. All sizes are in bytes.
+    """A measurement of the disk space for one of a node's two logs. All sizes are in bytes.
 
-    `free` and `total` describe the disk, which `nodes` nodes share. `held` is the size that a
-    snapshot of this node would have now. `log` is the size of its log, of which `grown` bytes were
-    written since the last snapshot. `is_snapshotting` is true while a snapshot is being written.
+    A node has one log for ordinary and one for linearizable keys, each with its own snapshots.
     """
 
-    free: int
+    free: int  # on the disk
     total: int
-    held: int
+    held: int  # the size that a snapshot would have now
     log: int
-    grown: int
-    nodes: int = 1
+    grown: int  # the part of the log that was written since the last snapshot
+    nodes: int = 1  # how many nodes share the disk
     is_snapshotting: bool = False
+    other_held: int = 0  # `held` of the node's other log
+    unfinished: int = 0  # what the node's running snapshots have written so far
 
     @property
     def reserve(self) -> int:
         """The bytes that must stay free so that every node on the disk can write a snapshot."""
-        return self.nodes * (self.held + min(SLACK, self.total // SLACK_DIVISOR))
+        return self.nodes * (self.held + self.other_held + min(SLACK, self.total // SLACK_DIVISOR))
 
     @property
     def is_tight(self) -> bool:
@@ -50,7 +51,7 @@ class DiskSpace:
 
         The disk's free space is divided equally among the nodes that use the disk.
         """
-        return self.nodes * (self.log + self.held) >= self.free
+        return self.nodes * (self.log + self.held + self.other_held) >= self.free
 
     @property
     def wants_snapshot(self) -> bool:
@@ -74,15 +75,26 @@ class DiskSpace:
     @property
     def will_have_space(self) -> bool:
         """Whether enough space will be free for writes once a snapshot has replaced the log."""
+        free = self.free + self.unfinished
         if self.is_snapshotting or self.wants_snapshot:
-            return self.free - self.held + self.log >= RESUME_RATIO * self.reserve
-        return self.free + self.log - self.grown >= RESUME_RATIO * self.reserve
+            return free - self.held + self.log >= RESUME_RATIO * self.reserve
+        return free + self.log - self.grown >= RESUME_RATIO * self.reserve
 
 
 def snapshot_bytes(maps: Iterable[Sized], data_bytes: int) -> int:
     """Estimate the size of a snapshot of `maps`, whose keys and states total `data_bytes`."""
     counts = [len(of) for of in maps if of]
     return data_bytes + RECORD_OVERHEAD * sum(counts) + FILE_OVERHEAD * len(counts)
+
+
+def for_admission(spaces: Iterable[DiskSpace | None], unfinished: int) -> DiskSpace | None:
+    """Choose which log's measurement decides whether a node accepts writes.
+
+    All have the same reserve, but a shortage is temporary if any log's snapshot will end it.
+    `unfinished` is the number of bytes that running snapshots have written.
+    """
+    known = [replace(one, unfinished=unfinished) for one in spaces if one is not None]
+    return max(known, key=lambda one: one.will_have_space, default=None)
 
 
 class DiskMonitor:

@@ -108,16 +108,15 @@ class DurableLog:
     def log_bytes(self) -> int:
         return self.store.bytes_since_snapshot
 
-    def space(self, held: int, nodes: int = 1, is_snapshotting: bool = False) -> DiskSpace | None:
-        """Return the disk's free space and this node's space needs, or None if they are unknown.
-
-        `held` is the expected size of a snapshot in bytes, and `nodes` is the number of nodes that
-        share the disk. `is_snapshotting` is True while a snapshot is being written.
-        """
+    def space(
+        self, held: int, nodes: int = 1, is_snapshotting: bool = False, other_held: int = 0
+    ) -> DiskSpace | None:
+        """Measure the disk and the log, or return None. The arguments are fields of the result."""
         room = self.disk.room()
         if room is None:
             return None
-        return DiskSpace(*room, held, self.store.log_bytes, self.log_bytes, nodes, is_snapshotting)
+        sizes = held, self.store.log_bytes, self.log_bytes
+        return DiskSpace(*room, *sizes, nodes, is_snapshotting, other_held)
 
     @property
     def is_snapshot_overdue(self) -> bool:

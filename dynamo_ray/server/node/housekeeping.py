@@ -7,12 +7,13 @@ import logging
 from typing import Any
 
 from dynamo_ray.core.node.memory import estimate_memory
-from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
+from dynamo_ray.core.node.space import DiskSpace, for_admission, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget, resident
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.snapshots import CANCELLED, SnapshotTask
 from dynamo_ray.storage.errors import StorageError
 
@@ -24,14 +25,17 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class Housekeeping:
-    def __init__(self, member: Member, log: LogDriver, budget: MemoryBudget) -> None:
+    def __init__(
+        self, member: Member, log: LogDriver, registers: RegisterStore, budget: MemoryBudget
+    ) -> None:
         self.space: DiskSpace | None = None
         self._member, self._node, self._storage, self._writer = member, log.node, log.storage, log
-        self._budget = budget
+        self._registers, self._budget = registers, budget
         self._trend = Trend()
         self._now_s = self._retry_at_s = self._next_check_s = 0.0
         self._trusted_bytes = 0
         self._running: asyncio.Future[dict[str, Any]] | None = None
+        self._task: SnapshotTask | None = None
         self._last: dict[str, Any] = {}
         self._truncating = False
         self._logged_shortage = ""
@@ -70,11 +74,12 @@ class Housekeeping:
         count = estimate_memory(replica, self._node.exact) + self._budget.own
         admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
         replica.puts.limit(admission.memory.max_put_ids)
+        held = snapshot_bytes(replica.maps, replica.queue.held)
+        exact = self._registers.measure(nodes, held)
         is_snapshotting = self._running is not None
-        self.space = self._storage.space(
-            snapshot_bytes(replica.maps, replica.queue.held), nodes, is_snapshotting
-        )
-        admission.disk.on_sample(self.space)
+        self.space = self._storage.space(held, nodes, is_snapshotting, exact.held if exact else 0)
+        unfinished = sum(one.written_bytes for one in (self._task, self._registers.snapshot) if one)
+        admission.disk.on_sample(for_admission((self.space, exact), unfinished))
         self._trusted_bytes = admission.recheck_bytes
         self._now_s = now_s
         self._trend.on_sample(now_s, admission.memory.used)
@@ -108,7 +113,7 @@ class Housekeeping:
             await asyncio.wait([self._running])
 
     def status(self) -> dict[str, Any]:
-        admission, space = self._node.admission, self.space
+        admission, space = self._node.admission, self._node.admission.disk.space
         memory = admission.memory
         time_left_s = self._trend.time_left_s(self._now_s, memory.used, memory.bound)
         report: dict[str, Any] = {
@@ -140,7 +145,7 @@ class Housekeeping:
     async def _take_snapshot(self, taken: asyncio.Future[dict[str, Any]]) -> None:
         written = {"problem": CANCELLED}
         try:
-            task = SnapshotTask(
+            self._task = task = SnapshotTask(
                 self._node.replica,
                 self._storage,
                 self._writer,
@@ -155,7 +160,7 @@ class Housekeeping:
                 # Add jitter, because all nodes on a full disk fail at the same time.
                 self._retry_at_s = self._now_s + RETRY_S * (0.5 + runtime.rng().random())
         finally:
-            self._running = None
+            self._running = self._task = None
             taken.set_result(written)
 
     async def _truncate(self) -> None:

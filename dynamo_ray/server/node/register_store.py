@@ -20,7 +20,7 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
-from dynamo_ray.core.node.space import snapshot_bytes
+from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import Settings
@@ -42,7 +42,6 @@ from dynamo_ray.storage.store import Store
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 CHECK_EVERY_S = 0.05
-CHECK_SHARE = 0.02  # of the time at most; without the C library, a check visits every key
 RETRY_S = 5.0
 OpenStore = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
@@ -87,6 +86,8 @@ class RegisterStore:
         self.log = DurableLog(*opened, found, self._snapshot_s) if opened else None
         self._is_renewed = False
         self._next_check_at = 0.0
+        self._nodes, self._other_held, self._data_bytes = 1, 0, size_of(self.maps)
+        self._is_tight = False
         self.is_closed = False
         self._writer = Writer[PersistVotes](
             self._append, self._on_written, attrgetter("size"), start=self._start_append
@@ -94,7 +95,7 @@ class RegisterStore:
         self.unwritten = self._writer.waiting
         self._appends = SyncedAppends(self._writer)
         self._snapshot_task: asyncio.Task[None] | None = None
-        self._snapshot: SnapshotTask | None = None
+        self.snapshot: SnapshotTask | None = None
         self._renew()
 
     def begin(self) -> None:
@@ -145,15 +146,23 @@ class RegisterStore:
             self._on_logged(sum(record.size for record in borrowed.written))
         self._writer.write_soon()
 
+    def measure(self, nodes: int, other_held: int) -> DiskSpace | None:
+        """Recount the size of the data, and return the disk space for this log if it is known.
+
+        `nodes` nodes share the disk. `other_held` bytes are needed for a snapshot of ordinary keys.
+        """
+        self._nodes, self._other_held, self._data_bytes = nodes, other_held, size_of(self.maps)
+        return self._check_space()
+
     def on_tick(self) -> None:
-        """Take a snapshot if one is overdue, so that even an idle node reclaims disk space."""
-        if self.log is not None and self.log.is_snapshot_overdue:
+        """Take a snapshot if one is due, so that even an idle node reclaims disk space."""
+        if self.log is not None and (self.log.is_snapshot_overdue or self._is_tight):
             self._maybe_snapshot()
 
     def status(self) -> dict[str, Any]:
         return {
             "keys": sum(len(of) - (META_KEY in of) for of in self.maps),
-            "bytes": size_of(self.maps),
+            "bytes": self._data_bytes,
             "log_bytes": self.log.log_bytes if self.log else 0,
             "fsync_ms": round(self.log.last_fsync_s * 1000, 3) if self.log else 0.0,
         }
@@ -169,8 +178,8 @@ class RegisterStore:
     def abandon(self) -> None:
         """Simulate a kill: release the directory without further writes or callbacks."""
         self.is_closed = True
-        if self._snapshot is not None:
-            self._snapshot.is_killed = True
+        if self.snapshot is not None:
+            self.snapshot.is_killed = True
         if self._snapshot_task is not None:
             self._snapshot_task.cancel()
         self._writer.abandon()
@@ -253,26 +262,31 @@ class RegisterStore:
         self._lacks_marker = False
         return None
 
+    def _check_space(self) -> DiskSpace | None:
+        if self.log is None:
+            return None
+        held, is_running = snapshot_bytes(self.maps, self._data_bytes), bool(self._snapshot_task)
+        space = self.log.space(held, self._nodes, is_running, self._other_held)
+        self._is_tight = space is not None and space.is_tight
+        return space
+
     def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
         if self._snapshot_task is not None or self.is_closed or now < self._next_check_at:
             return
-        began_s = runtime.thread_s()
-        held = snapshot_bytes(self.maps, size_of(self.maps))
-        took_s = runtime.thread_s() - began_s
-        self._next_check_at = now + max(CHECK_EVERY_S, took_s / CHECK_SHARE)
-        if (log := self.log) and log.wants_snapshot(log.space(held)):
+        self._next_check_at = now + CHECK_EVERY_S
+        if (log := self.log) and log.wants_snapshot(self._check_space()):
             self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
 
     async def _take_snapshot(self, log: DurableLog) -> None:
         log.restart_snapshot_timer()
         truncate = partial(self._writer.run, durably, log.store.release_log)
-        self._snapshot = SnapshotTask(self, log, self._writer, truncate)
+        self.snapshot = SnapshotTask(self, log, self._writer, truncate, lambda: self._is_tight)
         try:
-            if "problem" in await self._snapshot.take():
+            if "problem" in await self.snapshot.take():
                 self._next_check_at = runtime.monotonic() + RETRY_S
         finally:
-            self._snapshot_task = self._snapshot = None
+            self._snapshot_task = self.snapshot = None
 
 
 def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:

@@ -97,7 +97,7 @@ class NodeServer(Member):
         self._renewing = False
         self.rebuild = RebuildDriver(self, log, self.submit_local)
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
-        self.housekeeping = Housekeeping(self, log, budget)
+        self.housekeeping = Housekeeping(self, log, registers, budget)
         log.on_logged = self.housekeeping.on_logged
         compiled = compiled_node(self.node, self.settings)
         self.request_metrics = NodeMetrics(compiled)

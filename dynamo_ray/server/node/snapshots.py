@@ -67,6 +67,7 @@ class SnapshotTask:
     ) -> None:
         self._log, self._writer, self._truncate, self._is_tight = log, writer, truncate, is_tight
         self.stall_s = 0.0
+        self.written_bytes = 0
         self.is_killed = False
         """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
         self._source = held
@@ -134,7 +135,9 @@ class SnapshotTask:
         while columns.keys or at < len(keys):
             if columns.keys:
                 yield columns
-            self._pause(sum(map(len, filter(None, columns.states))))
+            size = sum(map(len, filter(None, columns.states)))
+            self.written_bytes += size + sum(map(len, columns.keys))
+            self._pause(size)
             some = list(keys[at : at + SLICE_KEYS])
             if not some:
                 break

@@ -22,7 +22,13 @@ from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
-from dynamo_ray.server.node import feature_gate, log_driver, snapshots, synced_appends
+from dynamo_ray.server.node import (
+    feature_gate,
+    log_driver,
+    register_store,
+    snapshots,
+    synced_appends,
+)
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.housekeeping import Housekeeping
@@ -63,6 +69,8 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(replicas, DELTA_THRESHOLD=0)
     patches.set(feature_gate, DELTA_THRESHOLD=0)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
+    # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
+    patches.set(register_store, snapshot_bytes=lambda maps, data_bytes: data_bytes)
     patches.set(locality, BUSY_RATE=plan.busy_rate)
     if plan.append_us > SLOW_US:
         patches.set(log_driver, INLINE_BYTES=0)

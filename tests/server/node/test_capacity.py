@@ -33,6 +33,29 @@ def little_memory(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
         monkeypatch.setattr(module, "resident", lambda: 0)
 
 
+def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float = 0.0):
+    """Simulate a disk of 30 MiB that takes `pause_s` per snapshot file. Return its `room`."""
+    total = 30 * MIB
+    write = RealDisk.write
+
+    def room(disk: RealDisk) -> tuple[int, int]:
+        used = 0
+        for folder, _, files in os.walk(tmp_path):  # tolerates concurrent deletions
+            for name in files:
+                with suppress(FileNotFoundError):
+                    used += os.stat(os.path.join(folder, name)).st_size
+        return max(0, total - used), total
+
+    def write_slowly(disk: RealDisk, path: str, parts: Iterable[bytes]) -> None:
+        if "snap-" in path:
+            rest(pause_s)
+        write(disk, path, parts)
+
+    monkeypatch.setattr(RealDisk, "room", room)
+    monkeypatch.setattr(RealDisk, "write", write_slowly)
+    return room
+
+
 async def fill(client: object, first: int = 0) -> int:
     """Put new keys until the cluster is full, and return the number of the first refused key."""
     for number in range(first, first + 2000):
@@ -136,31 +159,14 @@ def test_log_is_compacted_before_repeated_overwrites_fill_a_small_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float
 ) -> None:
     """Old log segments are deleted before the disk gets too full for a snapshot."""
-    total = 30 * MIB
-    write = RealDisk.write
-
-    def admission(disk: RealDisk) -> tuple[int, int]:
-        used = 0
-        for folder, _, files in os.walk(tmp_path):  # tolerates concurrent deletions
-            for name in files:
-                with suppress(FileNotFoundError):
-                    used += os.stat(os.path.join(folder, name)).st_size
-        return max(0, total - used), total
-
-    def write_slowly(disk: RealDisk, path: str, parts: Iterable[bytes]) -> None:
-        if "snap-" in path:
-            rest(pause_s)
-        write(disk, path, parts)
-
-    monkeypatch.setattr(RealDisk, "room", admission)
-    monkeypatch.setattr(RealDisk, "write", write_slowly)
+    room = small_disk(tmp_path, monkeypatch, pause_s)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
             for _ in range(80):
                 await client.put_many({f"key:{i}": bytes(20_000) for i in range(50)})
-                assert admission(node.storage.disk)[0] > 0
+                assert room(node.storage.disk)[0] > 0
             assert node.status()["snapshot"]["generation"] >= 2 and node.status()["lacks"] == ""
             remembered = len(node.node.replica.puts)
             kept = load_puts(node.storage.disk)
@@ -168,6 +174,49 @@ def test_log_is_compacted_before_repeated_overwrites_fill_a_small_disk(
             await cluster.kill_all()
             await cluster.start_all()
             assert len(cluster.nodes["n1"].node.replica.puts) >= len(kept)
+
+    run(scenario())
+
+
+@pytest.mark.extended
+def test_deleting_exact_keys_makes_room_on_a_disk_that_they_have_filled(tmp_path, monkeypatch):
+    """New keys are refused while a snapshot still fits. Otherwise the log could never shrink."""
+    room = small_disk(tmp_path, monkeypatch)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            exact, node = (await cluster.connect(**PATIENT)).exact, cluster.nodes["n1"]
+            with pytest.raises(UnavailableError, match="disk"):
+                for count in range(400):
+                    await exact.put(f"key:{count}", bytes(100_000))
+            assert node.status()["lacks"] == "disk"
+            assert room(None)[0] > count * 100_000 > 10 * MIB
+            for number in range(count // 3):
+                await exact.delete(f"key:{number}")
+            await until(lambda: node.node.admission.has_capacity)
+            for number in range(count // 4):
+                await exact.put(f"new:{number}", bytes(100_000))
+
+    run(scenario())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
+@pytest.mark.parametrize("overwrites_exact", [True, False])
+def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_exact_keys(
+    tmp_path, monkeypatch, overwrites_exact, pause_s
+):
+    room = small_disk(tmp_path, monkeypatch, pause_s)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
+            idle, busy = (client, client.exact) if overwrites_exact else (client.exact, client)
+            for number in range(110):
+                await idle.put(f"idle:{number}", bytes(100_000))
+            for number in range(400):
+                await busy.put(f"busy:{number % 10}", bytes(100_000 + number))
+                assert room(None)[0] > 0 and node.node.admission.shortage == ""
 
     run(scenario())
 

@@ -102,6 +102,7 @@ class Home:
         open_storage(*args).disk.close()
         store = open_registers(str(self.folder), self.config, self.member)
         store.on_synced = self.on_synced
+        store.on_logged = lambda size: store.measure(1, 0)
         store.on_failed = self.failures.append
         return store
 
