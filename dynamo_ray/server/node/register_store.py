@@ -263,7 +263,7 @@ class RegisterStore:
         return None
 
     def _check_space(self) -> DiskSpace | None:
-        if self.log is None:
+        if self.log is None or self.is_closed:
             return None
         held, is_running = snapshot_bytes(self.maps, self._data_bytes), bool(self._snapshot_task)
         space = self.log.space(held, self._nodes, is_running, self._other_held)
@@ -277,6 +277,18 @@ class RegisterStore:
         self._next_check_at = now + CHECK_EVERY_S
         if (log := self.log) and log.wants_snapshot(self._check_space()):
             self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
+        elif log and self._is_tight and log.store.has_covered:
+            self._snapshot_task = asyncio.ensure_future(self._finish_snapshot(log))
+
+    async def _finish_snapshot(self, log: DurableLog) -> None:
+        """Delete the old log segments that a crash or an error left after the last snapshot."""
+        try:
+            await self._writer.run(durably, log.store.release_log)
+        except StorageError as error:
+            _log.warning("old log segments could not be deleted: %s", error)
+            self._next_check_at = runtime.monotonic() + RETRY_S
+        finally:
+            self._snapshot_task = None
 
     async def _take_snapshot(self, log: DurableLog) -> None:
         log.restart_snapshot_timer()

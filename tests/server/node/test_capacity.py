@@ -19,6 +19,7 @@ from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
 from dynamo_ray.server.node import housekeeping
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.puts import load_puts, save_puts
+from dynamo_ray.storage.store import Store
 from tests.support.loopback import Loopback, rest, run, run_for_real, until
 
 VALUE = bytes(10_000)
@@ -217,6 +218,51 @@ def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_exact_k
             for number in range(400):
                 await busy.put(f"busy:{number % 10}", bytes(100_000 + number))
                 assert room(None)[0] > 0 and node.node.admission.shortage == ""
+
+    run(scenario())
+
+
+def test_log_of_exact_keys_that_a_crash_left_after_a_snapshot_is_deleted_on_a_full_disk(
+    tmp_path, monkeypatch
+):
+    room = small_disk(tmp_path, monkeypatch)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, registers = await cluster.connect(**PATIENT), cluster.nodes["n1"]._registers
+            for number in range(60):
+                await client.exact.put(f"key:{number % 20}", bytes(100_000 + number))
+            with monkeypatch.context() as patch:
+                patch.setattr(Store, "release_log", lambda store: 0)
+                await registers._take_snapshot(registers.log)
+            await cluster.kill_node("n1")
+            (tmp_path / "other").write_bytes(bytes(room(None)[0] - MIB))  # no snapshot fits
+            await cluster.start_all()
+            await asyncio.sleep(3)
+            await client.put("key", VALUE)
+            await cluster.kill_node("n1")
+            await cluster.start_all()
+            await asyncio.sleep(3)
+            assert (await client.exact.get("key:19")).value == bytes(100_059)
+
+    run(scenario())
+
+
+def test_stopping_node_can_check_its_disk_after_the_log_of_exact_keys_has_closed(tmp_path):
+    """The last appends of ordinary keys may end later, and each can trigger a check."""
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            node = cluster.nodes["n1"]
+            drain = node.log.drain
+
+            async def drain_slowly() -> None:
+                await asyncio.sleep(1)
+                node.log.on_logged(node.housekeeping.trusted_bytes + 1)
+                await drain()
+
+            node.log.drain = drain_slowly
+            await node.close()
 
     run(scenario())
 
