@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 from dynamo_ray_cli.cluster import CommandError, _check_same_place
 
+from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.system.upgrade.releases import COMMAND, sources
@@ -50,7 +51,8 @@ def block(event, arguments):
     else:
         return
     if not is_this_machine(host):
-        note("blocked", host)
+        if host != socket.gethostname():  # blocked too, because the lookup may use DNS
+            note("blocked", host)
         raise socket.gaierror(f"the test blocks {host}")
 
 sys.addaudithook(block)
@@ -130,9 +132,15 @@ def test_local_ray_contacts_no_other_machine_and_leaves_the_home_directory_uncha
 @pytest.mark.slow
 def test_ray_launched_by_an_earlier_release_makes_no_external_connections(tmp_path: Path) -> None:
     old = sources("", tmp_path / "old")
-    program = "from dynamo_ray.actors import local_ray; local_ray.end(local_ray.launch())"
+    program = (
+        "from dynamo_ray.actors import local_ray; import pathlib;"
+        " pathlib.Path('temp_dir').write_text(local_ray.launch()['temp_dir'])"
+    )
     # Python loads only the first sitecustomize on its path, so the hook must include this one.
-    assert run(program, tmp_path, old, more_hook=(old / "sitecustomize.py").read_text()) == []
+    try:
+        assert run(program, tmp_path, old, more_hook=(old / "sitecustomize.py").read_text()) == []
+    finally:  # that release's own `end` would leave Ray's client server running
+        local_ray.end({"temp_dir": (tmp_path / "temp_dir").read_text()})
 
 
 # No Ray starts: this stand-in for ray.init prints whether `offline` is in effect, and exits.
@@ -188,7 +196,7 @@ def test_read_dataset_starts_ray_if_the_ray_address_is_local(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("call", ["attach('a')", "connect('a')", "connect('a', transport='ray')"])
-def test_looking_for_a_cluster_at_the_address_local_starts_no_ray(
+def test_connect_and_attach_do_not_start_ray_if_the_ray_address_variable_equals_local(
     call: str, tmp_path: Path
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(STAND_IN)  # `connect` asks Ray in a subprocess
@@ -197,7 +205,7 @@ def test_looking_for_a_cluster_at_the_address_local_starts_no_ray(
     assert "ClusterNotFoundError" in output.splitlines()[-1]
 
 
-def test_client_still_finds_a_saved_cluster_profile_when_ray_address_is_set_to_local(
+def test_client_uses_saved_connection_details_even_if_the_environment_asks_for_a_new_local_ray(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
