@@ -66,7 +66,7 @@ def test_sync_and_async_clients_have_same_signatures() -> None:
     assert awaited == theirs.keys() - {"with_options", "keys", "scan"} - shared_values
 
 
-def test_private_client_methods_keep_their_old_public_aliases_hidden_from_dir() -> None:
+def test_client_methods_made_private_still_work_under_their_old_names_which_dir_omits() -> None:
     steps = {"begin_update", "write_back", "more_keys", "more_rows"}
     old = {Client: {"ask"}, AsyncClient: {"ask", "share", *steps}, dynamo_ray.AsyncExactKeys: steps}
     for kind, names in old.items():
@@ -127,7 +127,7 @@ def test_moved_modules_are_importable_by_old_names() -> None:
     assert pickle.loads(b"cdynamo_ray.core.ring\nMember\n.").__name__ == "Member"
 
 
-def test_every_released_module_path_imports_and_no_file_is_loaded_twice() -> None:
+def test_module_paths_of_past_releases_can_still_be_imported_without_duplicating_modules() -> None:
     paths = (Path(__file__).parent / "stored/released_modules.txt").read_text().split()
     modules = {importlib.import_module(path) for path in paths}
     for module in modules:

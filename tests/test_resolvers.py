@@ -53,7 +53,7 @@ def test_a_union_does_not_depend_on_the_order(lists: list[list[object]]) -> None
 
 
 @pytest.mark.parametrize("value", [b"1", b'{"a": 1}', b"text", b"\xff"])
-def test_union_refuses_value_that_is_no_list(value: bytes) -> None:
+def test_set_union_resolver_rejects_a_sibling_that_is_not_a_json_list(value: bytes) -> None:
     with pytest.raises(dynamo_ray.BadRequestError, match="JSON lists, not b"):
         union_of_sets([Sibling(b"[]", 0), Sibling(value, 0)])
 

@@ -99,7 +99,10 @@ class _Distinct:
 def read_dict(
     given: Any, item_bytes: int, check: Callable[[Sized], object] = len
 ) -> dict[Any, Any]:
-    """Return `dict(given)` if it fits in memory. `check` validates the dict after each chunk."""
+    """Return `dict(given)`. Raises BadRequestError if that cannot fit in memory.
+
+    `item_bytes` estimates the memory per item. `check` is called on the dict as it grows.
+    """
     held: dict[Any, Any] = {}
 
     def add(chunk: Any) -> None:

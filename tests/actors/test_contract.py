@@ -59,7 +59,7 @@ def test_async_client_connects_by_name(cluster: dynamo_ray.Cluster) -> None:
     run_for_real(work(), 30)
 
 
-def test_fork_of_a_task_that_has_not_imported_dynamo_ray_connects_by_name(
+def test_process_forked_from_a_ray_task_can_import_the_library_and_connect_by_cluster_name(
     cluster: dynamo_ray.Cluster,
 ) -> None:
     @ray.remote(num_cpus=0, max_calls=1)

@@ -82,7 +82,7 @@ def test_journal_of_node_changes_can_be_overwritten_only_by_a_newer_version(stor
     assert read_journal(ID) == Journal(19, "c1") and len(store) == 1
 
 
-def test_only_the_leader_polls_ray_and_only_if_follow_machines_is_enabled():
+def test_only_the_lead_coordinator_polls_ray_for_machines_and_only_if_autoscaling_is_on():
     calls: list[Any] = []
     pool = pool_of(Model(), 256, calls)
     for setting in (300.0, 0.0):
@@ -93,7 +93,7 @@ def test_only_the_leader_polls_ray_and_only_if_follow_machines_is_enabled():
         assert following_status([loop.status() for loop in pool]).replace_after_s == setting
 
 
-def test_leader_that_is_deposed_while_it_polls_changes_nothing():
+def test_coordinator_adds_no_node_if_it_loses_leadership_while_listing_rays_machines():
     model, calls = Model(), list[Any]()
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
@@ -224,7 +224,7 @@ def test_host_with_an_unmounted_disk_gets_no_new_node_and_is_not_replaced(
     assert "n4" not in ray.model.nodes
 
 
-def test_host_with_an_unmounted_disk_gets_a_new_node_only_to_replace_the_node_that_it_had(
+def test_host_whose_data_disk_is_missing_gets_a_new_node_only_to_replace_the_node_it_lost(
     monkeypatch,
 ):
     ray = SpreadRay(monkeypatch)
@@ -278,7 +278,9 @@ def test_unresponsive_ray_worker_does_not_delay_the_replacement_of_a_lost_node(m
     assert "slow" in [one.name for one in placement.named_disks("data")]
 
 
-def test_follow_machines_setting_is_validated(tmp_path):
+def test_autoscaling_setting_is_refused_if_out_of_range_or_on_a_single_machine_cluster(
+    tmp_path,
+):
     assert [*map(plain_following, (None, True, False, 60))] == [None, 300, 0, 60]
     for wrong in (1, -60, float("nan"), float("inf")):
         with pytest.raises(SettingsError):

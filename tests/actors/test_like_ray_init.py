@@ -113,7 +113,9 @@ for turn in ("first", "second"):  # by the second, Ray has read the member's log
 
 
 @pytest.mark.ray
-def test_ray_options_apply_and_driver_sees_output_of_tasks_but_not_of_members(run: Run) -> None:
+def test_ray_init_options_take_effect_and_the_driver_prints_task_output_but_not_server_output(
+    run: Run,
+) -> None:
     output = run(DRIVER)
     assert "err of a task" in output and "of a member" not in output
 

@@ -113,7 +113,7 @@ def test_machines_are_probed_through_ray_if_none_can_be_reached_directly(play: A
     assert sorted(fake.asked) == [OLD, NEW, OTHER]
 
 
-def test_ray_nodes_count_as_one_machine_if_one_of_them_listens_on_loopback(play: Any) -> None:
+def test_ray_cluster_with_a_node_on_loopback_is_treated_as_a_single_machine(play: Any) -> None:
     """Ray gives a second local node the machine's external address; it is not a second machine."""
     ray = play(set())
     ray.known = [node(OLD, "127.0.0.1"), node(NEW, "192.0.2.9")]
@@ -129,7 +129,7 @@ def test_two_live_machines_with_same_name_are_refused(play: Any) -> None:
         machines()
 
 
-def test_nodes_stay_pinned_to_an_unresponsive_machine_that_was_not_replaced(play: Any) -> None:
+def test_storage_nodes_stay_pinned_to_their_machine_while_it_is_unresponsive(play: Any) -> None:
     """Nodes stay pinned to an unresponsive machine, because no other machine has their disk."""
     fake = play({OLD})
     del fake.known[1]
@@ -137,7 +137,7 @@ def test_nodes_stay_pinned_to_an_unresponsive_machine_that_was_not_replaced(play
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_actor_stays_pinned_to_a_machine_whose_old_and_new_ray_nodes_are_both_unresponsive(
+def test_actor_stays_pinned_to_its_machine_even_if_no_ray_node_on_that_machine_responds(
     play: Any,
 ) -> None:
     play({OLD, NEW})

@@ -88,7 +88,7 @@ def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> No
 
 
 @pytest.mark.parametrize(("me", "lost"), [("c3", [LOST]), ("c1", [LOST]), ("c2", [])])
-def test_only_the_coordinator_in_charge_of_a_lost_machine_relocates_its_actors(
+def test_only_the_first_surviving_coordinator_by_name_relocates_a_lost_machines_actors(
     fake: FakeRay, me: str, lost: list[str]
 ) -> None:
     relocation.relocate("carts", me, lost)
@@ -123,7 +123,7 @@ def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
     assert NODE > COORDINATOR
 
 
-def test_actors_of_a_lost_machine_are_not_moved_if_no_member_reports_the_data_directory(
+def test_actors_of_a_lost_machine_are_not_moved_while_the_path_of_their_data_is_unknown(
     fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place, _ = fake.survey("carts")

@@ -129,7 +129,9 @@ def test_linearizable_keys_are_restored_into_a_cluster_of_another_size(tmp_path:
     run(scenario())
 
 
-def test_backup_preserves_the_deduplication_sets_of_first_seen(tmp_path: Path) -> None:
+def test_ids_recorded_for_deduplication_are_still_duplicates_after_backup_and_restore(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()

@@ -8,7 +8,7 @@ from dynamo_ray.core.messages.summaries import KeySummary
 from dynamo_ray.core.settings import Settings
 
 
-def test_backup_reads_a_deleted_key_unless_a_majority_has_its_tombstone(monkeypatch):
+def test_backup_treats_a_key_as_possibly_live_unless_a_majority_has_its_tombstone(monkeypatch):
     tombstone, promise = KeySummary(b"2", 0, 0), KeySummary(b"", 0, 0)
 
     async def summaries(*_):

@@ -45,7 +45,7 @@ def test_accept_loss_command_names_nodes_too_old_to_support_it(
 
 
 @pytest.mark.extended
-def test_linearizable_keys_are_served_again_once_the_operator_accepts_the_loss(
+def test_linearizable_keys_are_served_again_once_the_operator_accepts_the_loss_of_paxos_state(
     tmp_path: Path,
 ) -> None:
     async def scenario() -> None:

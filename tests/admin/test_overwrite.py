@@ -218,7 +218,7 @@ def test_overwriting_restore_keeps_the_order_and_ttls_of_siblings(run_scenario: 
     run_scenario(scenario)
 
 
-def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(
+def test_restore_in_overwrite_mode_brings_back_deleted_keys_after_their_tombstones_are_purged(
     run_scenario: Any,
 ) -> None:
     times = Times(grace_s=3, purge_s=1, timeout_s=0.5, timeout_max_s=0.5, linger_s=0.2)
@@ -470,7 +470,7 @@ def test_restore_warns_if_the_backup_lacks_linearizable_keys(run_scenario: Any) 
 
 @pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
 @pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
-def test_deduplication_set_is_restored_as_a_whole(
+def test_restore_in_overwrite_mode_resets_the_ids_recorded_for_deduplication_to_the_backup(
     run_scenario: Any, mistake: str, prefix: bytes
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -494,7 +494,7 @@ def test_deduplication_set_is_restored_as_a_whole(
     run_scenario(scenario)
 
 
-def test_restore_writes_the_data_of_a_first_seen_set_before_the_pointer_to_that_data(
+def test_restore_writes_deduplication_records_before_the_key_that_points_to_them(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
@@ -520,7 +520,7 @@ def test_restore_writes_the_data_of_a_first_seen_set_before_the_pointer_to_that_
     run_scenario(scenario)
 
 
-def test_restore_without_overwrite_skips_a_partly_deleted_first_seen_set(
+def test_restore_does_not_bring_back_a_deduplication_set_partly_deleted_on_the_target(
     run_scenario: Any, tmp_path: Path
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -539,7 +539,9 @@ def test_restore_without_overwrite_skips_a_partly_deleted_first_seen_set(
     run_scenario(scenario)
 
 
-def test_restore_of_only_part_of_a_deduplication_set_is_refused(run_scenario: Any) -> None:
+def test_restore_refuses_a_key_prefix_that_selects_only_part_of_a_deduplication_log(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         await site.client.exact.first_seen(["a"], name="ours")
         await site.client.put("k", b"good", w=3)

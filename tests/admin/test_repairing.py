@@ -140,7 +140,7 @@ def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
     run(scenario(), 40)
 
 
-def test_client_token_allows_merkle_comparison_but_not_marking_a_replica_complete(
+def test_client_token_may_compare_merkle_trees_but_not_send_garbage_collection_requests(
     tmp_path: Path,
 ) -> None:
     async def scenario() -> None:

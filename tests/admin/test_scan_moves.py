@@ -99,7 +99,7 @@ def before_question(
 
 
 @pytest.mark.extended
-def test_partition_read_uses_new_owners_if_the_ring_changed_after_opening(
+def test_partition_reader_finds_keys_that_moved_to_new_nodes_after_the_reader_was_created(
     tmp_path: Path,
 ) -> None:
     """Both copies move to new nodes that the reader does not know yet."""

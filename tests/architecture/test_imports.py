@@ -64,7 +64,7 @@ def test_core_imports_no_add_on_package_even_indirectly() -> None:
         assert not any(map(add_on_of, reach(layer))), layer
 
 
-def test_files_allowed_to_import_add_ons_exist_and_have_add_ons_in_their_path() -> None:
+def test_modules_allowed_to_import_add_ons_exist_and_have_add_ons_in_their_path() -> None:
     for path in REGISTRATIONS.keys() - {"dynamo_ray/__init__.py"}:
         assert (ROOT / path).exists() and "add_ons" in Path(path).with_suffix("").parts
 

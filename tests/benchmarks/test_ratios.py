@@ -55,6 +55,6 @@ def test_ratios_compare_measurements_of_the_same_benchmark_round():
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_ratio_benchmark_completes_on_ray_with_one_node_killed(capsys):
+def test_benchmark_reports_a_result_for_puts_on_ray_with_one_of_five_nodes_killed(capsys):
     main(["dead", "--only", "put, blocking", "--rounds", "1", "--seconds", "0"])
     assert "| put, strict, 1 of 5 dead | blocking |" in capsys.readouterr().out

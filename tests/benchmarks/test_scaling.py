@@ -10,7 +10,7 @@ def test_cpu_time_of_an_idle_cluster_is_subtracted_from_the_measurement() -> Non
     assert Taken(10, 6, 4).less(Taken(2, 1, 0), 3) == Taken(4, 3, 4)
 
 
-def test_cost_ratios_between_cluster_sizes_use_measurements_of_the_same_round() -> None:
+def test_uniformly_slow_benchmark_run_does_not_skew_cpu_time_ratios_between_cluster_sizes() -> None:
     """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     case = Case("a put", "put", 1, 1)
     small = [Taken(10, 5, 5), Taken(20, 10, 10), Taken(10, 5, 5)]

@@ -48,7 +48,7 @@ def test_help_imports_no_slow_modules(dr_in_a_process: Command, arguments: list[
         (["dump", "-"], 0),
     ],
 )
-def test_commands_with_cluster_profile_import_no_slow_modules(
+def test_commands_import_no_slow_modules_if_the_cluster_address_is_saved_locally(
     dr_in_a_process: Command, carts: Threaded, arguments: list[str], code: int
 ) -> None:
     if arguments[0] == "get" and code == 0:

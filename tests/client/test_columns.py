@@ -104,7 +104,9 @@ def test_counter_in_put_ids_wraps_around_to_zero() -> None:
 
 
 @pytest.mark.parametrize("of", [None, pytest.param(module(), marks=native)])
-def test_missing_values_count_as_zero_bytes(monkeypatch: pytest.MonkeyPatch, of: Any) -> None:
+def test_missing_values_add_nothing_to_the_byte_size_of_a_batch(
+    monkeypatch: pytest.MonkeyPatch, of: Any
+) -> None:
     """A get of an absent key returns None as its state."""
     monkeypatch.setattr(arguments, "_native", of)
     assert arguments.size_of(([b"ab", None],)) == 2

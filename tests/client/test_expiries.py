@@ -69,7 +69,7 @@ def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None
 
 @pytest.mark.parametrize("members", ["nodes", "coordinators"])
 @pytest.mark.parametrize("off_ms", [0, HOUR_MS])
-def test_update_keeps_expiry_with_members_of_earlier_release(
+def test_update_keeps_the_expiry_of_a_value_when_servers_run_an_earlier_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, members: str, off_ms: int
 ) -> None:
     """Other operations that are sent at the same time also succeed."""

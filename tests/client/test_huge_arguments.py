@@ -171,7 +171,7 @@ def test_put_many_reads_a_mapping_through_its_items_method(client):
     assert client.get(key).value == b"VALUE"
 
 
-def test_shared_dict_update_handles_duplicate_keys_like_the_builtin_dict(client):
+def test_crdt_map_updated_from_a_mapping_with_repeated_keys_matches_the_builtin_dict(client):
     headers, fields = message_from_string("a: first\na: last\n"), client.shared_dict(fresh())
     fields.update(headers)
     assert fields.read() == dict(headers) == {"a": "first"}

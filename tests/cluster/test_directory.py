@@ -283,7 +283,9 @@ def each(count: int | str, machines: tuple[Machine, ...] = (), **more: Any) -> S
 
 
 @pytest.mark.parametrize("count", [16, "cores"])
-def test_replicas_are_on_distinct_machines_with_16_nodes_each(count: int | str) -> None:
+def test_replicas_are_on_distinct_machines_even_if_each_machine_runs_many_nodes(
+    count: int | str,
+) -> None:
     machines = tuple(replace(machine, cores=16) for machine in THREE)
     config = each(count, machines).config("x")
     assert [m.machine for m in config.members] == ["x", "y", "z"] * 16
@@ -364,7 +366,7 @@ def test_cluster_created_on_one_machine_refuses_to_start_on_several() -> None:
         absent_nodes(known, THREE, "ray")
 
 
-def test_failed_cluster_creation_is_rolled_back_on_all_machines_or_none(
+def test_failed_cluster_creation_deletes_no_files_while_any_node_directory_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a node directory is in use on one machine, the creation is not undone on any machine."""

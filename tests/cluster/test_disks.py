@@ -141,7 +141,7 @@ def test_start_with_invalid_settings_writes_no_file_to_any_disk(
     assert not hosts.files()
 
 
-def test_machine_name_files_are_written_only_to_used_disks_and_are_removed_if_start_fails(
+def test_failed_start_removes_the_machine_identity_files_that_it_wrote(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -154,7 +154,7 @@ def test_machine_name_files_are_written_only_to_used_disks_and_are_removed_if_st
     assert not hosts.files() and not any(hosts.folder.glob("*"))
 
 
-def test_writing_machine_names_to_disks_is_undone_if_another_process_named_a_disk_first(
+def test_new_machine_identity_files_are_rolled_back_if_another_process_wrote_a_conflicting_one(
     hosts: Hosts,
 ) -> None:
     planned = placement.spread_machines(str(hosts.folder))

@@ -79,7 +79,7 @@ def test_ray_instance_of_a_stopped_cluster_keeps_running_if_another_cluster_uses
     assert shop_now is not None and shop_now.ray == ray_info, "shop must now be responsible for Ray"
 
 
-def test_second_cluster_on_a_ray_instance_gets_the_ray_address_and_token_path(
+def test_second_cluster_on_a_ray_instance_reuses_the_ray_credentials_saved_for_the_first(
     tmp_path: Path,
 ) -> None:
     """A second cluster on the same Ray gets its token path, so that other shells can connect."""

@@ -77,7 +77,7 @@ def test_node_replacement_publishes_view_to_members(
     assert sent_views[-1] == placement.view
 
 
-def test_node_removal_publishes_the_whole_view_with_the_removal_record(
+def test_node_removal_is_published_together_with_the_full_membership_and_ring_state(
     monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
     """The leaving node may be cut off, and be the only member that knows its slots' new owners."""

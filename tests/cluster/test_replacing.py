@@ -112,7 +112,7 @@ def test_replacement_on_a_spare_machine_needs_no_rebalancing(
         ([""] * 3, [], "on one machine; start Ray on another machine"),
     ],
 )
-def test_replacement_that_cannot_keep_copies_apart_needs_force(
+def test_node_replacement_needs_force_if_it_would_put_two_replicas_in_one_zone_or_machine(
     zones, spare, words, monkeypatch
 ) -> None:
     cluster = Fake(monkeypatch, zones, spare)

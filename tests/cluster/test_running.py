@@ -45,7 +45,7 @@ def closed_address() -> str:
         return f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_default_cluster_is_the_running_one_even_if_a_dead_cluster_still_has_a_profile(
+def test_default_cluster_is_the_running_one_even_if_a_dead_cluster_left_its_connection_file(
     open_address: str,
 ) -> None:
     """A stale profile, left by a program that exited without `stop`, is ignored."""

@@ -58,7 +58,7 @@ def test_default_number_of_partitions_grows_with_the_cluster(
     assert arguments(machines, nodes, partitions=400).config("c").settings.partitions == 400
 
 
-def test_largest_default_partition_count_equals_the_limit_in_the_c_log_encoder() -> None:
+def test_largest_default_partition_count_equals_the_max_partitions_constant_in_the_c_code() -> None:
     source = (Path(directory.__file__).parents[1] / "native/log/records.c").read_text()
     assert f"MAX_PARTITIONS = {partitions_for(10_000, 256, 10_000)} " in source
 
@@ -119,7 +119,9 @@ def test_ray_nodes_that_share_a_data_disk_count_as_one_machine(tmp_path: Path) -
     assert machine.ray_nodes == ("a", "b") and not problems
 
 
-def test_two_machines_are_both_excluded_if_one_disk_is_a_clone_of_the_other(tmp_path: Path) -> None:
+def test_neither_of_two_machines_may_host_nodes_if_one_disk_is_a_clone_of_the_other(
+    tmp_path: Path,
+) -> None:
     disk_names.inspect(tmp_path / "a", give_name="a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     nodes = [RayNode(x, {}, x, False, disk_names.inspect(tmp_path / x, x)) for x in "abc"]

@@ -27,6 +27,6 @@ def test_jitter_takes_one_random_draw_per_pause_and_does_not_accumulate() -> Non
         assert backoff.next_s() == pause_s * same.uniform(0.5, 1.5)
 
 
-def test_backoff_timeout_starts_when_it_is_first_checked() -> None:
+def test_retry_time_limit_counts_from_the_first_check_not_from_creation_of_the_backoff() -> None:
     backoff = Backoff(1)
     assert [backoff.has_lasted(10, now) for now in (100, 109, 110)] == [False, False, True]

@@ -104,6 +104,6 @@ def test_timeouts_change_in_steps_that_keep_tombstone_removal_safe(timeout_s, li
         assert running == [wanted]
 
 
-def test_setting_change_is_refused_if_it_is_too_large_to_apply_in_a_few_rolling_restarts():
+def test_huge_increase_of_the_request_timeout_is_refused_while_the_cluster_is_running():
     with pytest.raises(SettingsError, match="stop the cluster"):
         steps([OLD], changed(OLD, {"times": {"timeout_s": 1e9}}))

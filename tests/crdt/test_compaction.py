@@ -50,11 +50,13 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_crdt_item_id_comes_from_the_puts_clock_ignoring_deduplication_markers(written, dot):
+def test_version_id_of_a_put_is_extracted_from_the_vector_clock_that_the_put_returns(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_adding_to_a_set_reserves_a_new_item_id_if_compaction_erased_the_reservation(copies):
+def test_set_add_succeeds_even_if_the_set_is_compacted_between_its_retries(
+    copies,
+):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -100,7 +102,7 @@ def test_set_add_is_not_lost_if_the_set_is_compacted_while_it_is_in_progress(cop
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_set_item_survives_compaction_even_if_the_put_that_reserved_its_id_was_applied_twice(
+def test_set_add_is_not_lost_if_it_is_retried_on_a_second_replica_that_then_compacts(
     copies,
 ):
     call = Call(copies.set.add("milk"))
@@ -140,7 +142,7 @@ def test_compaction_shrinks_the_causal_context_to_one_id_range_per_writer(copies
     assert len(part.seen) == 1
 
 
-def test_compaction_drops_the_ids_of_abandoned_set_adds_only_after_the_clock_drops_their_writer(
+def test_metadata_left_by_abandoned_set_adds_is_dropped_once_the_vector_clock_is_pruned(
     copies,
 ):
     for _ in range(10):
@@ -245,7 +247,9 @@ def test_crdt_metadata_does_not_grow_with_node_restarts_if_the_vector_clock_is_p
     assert copies.shows(0) == {"kept"}
 
 
-def test_known_limitation_call_stalled_past_clock_pruning_resurrects_a_removed_set_item(copies):
+def test_known_limitation_set_update_delayed_past_clock_pruning_revives_a_removed_item(
+    copies,
+):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))

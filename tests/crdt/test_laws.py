@@ -113,7 +113,7 @@ def test_crdt_is_encoded_in_the_documented_byte_format():
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_bare_header_decodes_as_an_empty_crdt_although_the_encoder_also_writes_a_body(kind):
+def test_header_without_a_body_decodes_as_an_empty_crdt_but_is_not_its_canonical_encoding(kind):
     assert decode(header(kind)) == Value(kind)
     assert encode(Value(kind)) != header(kind)
 

@@ -131,7 +131,7 @@ class History:
     def prune(self, _):
         # Pruning waits until all messages have expired. Calls may outlast it, unless their read is
         # outdated
-        # (test_known_limitation_call_stalled_past_clock_pruning_resurrects_a_removed_set_item).
+        # (test_known_limitation_set_update_delayed_past_clock_pruning_revives_a_removed_item).
         self.late.clear()
         self.converge()
         current = self.copies.get(0)._state

@@ -12,7 +12,7 @@ from tests.crdt.test_requests import on_cluster
 
 
 @on_cluster()
-async def test_retried_set_removal_fails_without_a_write_quorum_although_one_node_applied_it(
+async def test_removing_a_set_item_needs_a_write_quorum_even_if_one_replica_has_already_removed_it(
     cluster, client
 ):
     await client.with_options(w=3).shared_set("cart").add("milk")
@@ -36,7 +36,7 @@ def test_repeated_set_removal_takes_effect_even_on_replicas_that_missed_the_firs
     assert copies.shows(1, 2) == {"eggs"}
 
 
-def test_repeated_remove_raises_key_error(copies, either_way):
+def test_removing_an_already_removed_set_item_raises_key_error(copies, either_way):
     copies.run(copies.set.update(["milk", "eggs"]))
     copies.run(copies.set.remove("milk"))
     with pytest.raises(KeyError):

@@ -185,7 +185,7 @@ async def expiries_s(client, key):
 
 @pytest.mark.extended
 @on_cluster()
-async def test_set_ttl_is_renewed_with_few_compactions_when_twenty_clients_change_the_set(
+async def test_twenty_concurrent_writers_renew_a_sets_ttl_without_each_rewriting_the_whole_set(
     cluster, client, monkeypatch
 ):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
@@ -236,7 +236,7 @@ async def test_set_add_that_renews_the_ttl_and_a_concurrent_clear_both_take_effe
 
 @pytest.mark.extended
 @on_cluster()
-async def test_addition_renews_a_sets_ttl_promptly_after_another_client_died_while_compacting(
+async def test_set_add_with_a_ttl_is_not_stalled_by_a_client_that_died_while_compacting_the_set(
     cluster, client
 ):
     for ttl_s in (1, 4):

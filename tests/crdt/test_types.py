@@ -152,7 +152,7 @@ def test_set_nested_in_a_shared_dict_supports_adding_and_removing_items(client, 
         tags.delete_key()
 
 
-def test_shared_set_can_be_an_operand_of_another_shared_set_or_a_value_in_a_shared_dict(
+def test_shared_set_can_be_used_in_set_union_and_difference_and_as_a_value_in_a_shared_dict(
     client, key
 ):
     one, other = client.shared_set(key), client.shared_set(key + "2")
@@ -195,7 +195,7 @@ def test_dict_update_with_one_invalid_field_raises_and_stores_nothing(client, ke
     assert not client.get(key).found
 
 
-def test_popping_an_arbitrary_item_is_refused(client, key):
+def test_shared_set_and_shared_dict_refuse_to_pop_an_arbitrary_item(client, key):
     for pop in (client.shared_set(key).pop, client.shared_dict(key).popitem):
         with pytest.raises(TypeError, match="two programs could pop the same"):
             pop()

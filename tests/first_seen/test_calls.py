@@ -88,7 +88,9 @@ def test_first_seen_calls_with_the_same_call_id_report_the_same_keys_as_new(tmp_
     on_cluster(tmp_path, scenario)
 
 
-def test_large_calls_from_several_clients_are_deduplicated_by_a_single_coordinator(tmp_path):
+def test_one_coordinator_serves_all_clients_that_deduplicate_large_batches_against_the_same_set(
+    tmp_path,
+):
     async def scenario(cluster, exact):
         assert all(await exact.first_seen(range(0, 600, 2)))
         for _ in range(3):
@@ -112,7 +114,7 @@ def test_keys_stay_seen_after_all_members_were_killed(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["times out", "is cancelled"])
-def test_retry_of_a_failed_call_reports_the_keys_that_the_failed_call_added_as_new(
+def test_keys_recorded_by_a_failed_deduplication_call_are_not_duplicates_to_its_retry(
     tmp_path, monkeypatch, how
 ):
     async def lose_the_reply(*arguments):
@@ -224,7 +226,7 @@ def test_key_that_could_not_be_stored_is_not_reported_as_new(tmp_path, monkeypat
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_succeeds_despite_one_out_of_memory_error_while_storing_its_checksum(
+def test_deduplication_survives_one_out_of_memory_error_while_storing_the_checksum_of_its_log(
     tmp_path, monkeypatch
 ):
     def refuse_first_record(server, refused):
@@ -246,7 +248,7 @@ def test_first_seen_succeeds_despite_one_out_of_memory_error_while_storing_its_c
     on_cluster(tmp_path, scenario)
 
 
-def test_forgotten_set_starts_empty_and_leaves_no_keys(tmp_path):
+def test_deleting_the_set_of_seen_keys_resets_deduplication_and_leaves_nothing_stored(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["a"], name="kept")
         kept = await stored_keys(exact)
@@ -259,7 +261,9 @@ def test_forgotten_set_starts_empty_and_leaves_no_keys(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_call_concurrent_with_forget_seen_records_its_keys_in_the_new_set(tmp_path, monkeypatch):
+def test_deduplication_call_recreates_the_set_of_seen_keys_if_it_is_deleted_during_the_call(
+    tmp_path, monkeypatch
+):
     async def scenario(cluster, exact):
         async def forget_first(*arguments):
             monkeypatch.undo()
@@ -304,7 +308,9 @@ def test_deduplication_set_restored_from_a_copy_is_not_served_from_a_stale_cache
     on_cluster(tmp_path, scenario)
 
 
-def test_call_to_coordinators_of_an_earlier_release_asks_for_an_upgrade(tmp_path, monkeypatch):
+def test_deduplication_call_asks_for_an_upgrade_if_the_coordinators_are_too_old_to_support_it(
+    tmp_path, monkeypatch
+):
     async def scenario(cluster, exact):
         monkeypatch.delitem(encoding._BY_KIND, AddKeys.KIND)
         with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
@@ -354,18 +360,20 @@ def failed_calls(count):
     return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
 
 
-def test_each_retry_of_first_seen_resumes_the_oldest_failed_call_with_the_same_arguments():
+def test_retried_deduplication_call_resumes_the_oldest_failed_call_with_the_same_arguments():
     unfinished, calls, again = failed_calls(2)
     assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
 
 
-def test_forked_process_does_not_resume_a_failed_first_seen_call_of_its_parent(monkeypatch):
+def test_forked_process_does_not_resume_a_failed_deduplication_call_of_its_parent(monkeypatch):
     unfinished, _, again = failed_calls(1)
     monkeypatch.setattr(first_seen.runtime, "process_id", lambda: -1)
     assert unfinished.resume(again) == again
 
 
-def test_first_seen_warns_and_forgets_the_oldest_failed_call_if_too_many_await_retry(monkeypatch):
+def test_client_warns_and_drops_the_oldest_failed_deduplication_call_if_too_many_await_a_retry(
+    monkeypatch,
+):
     monkeypatch.setattr(first_seen, "MAX_UNFINISHED", 2)
     with pytest.warns(RuntimeWarning, match="were not repeated"):
         unfinished, calls, again = failed_calls(3)

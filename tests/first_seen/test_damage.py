@@ -57,7 +57,7 @@ async def assert_reported(exact):
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_first_seen_reports_any_corruption_of_its_stored_data_until_the_data_is_restored(
+def test_deduplication_reports_any_corruption_of_its_stored_data_until_the_data_is_restored(
     tmp_path, change
 ):
     async def scenario(cluster, exact):
@@ -75,7 +75,9 @@ def test_first_seen_reports_any_corruption_of_its_stored_data_until_the_data_is_
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_reports_partial_loss_of_its_data_until_forget_seen_resets_it(tmp_path):
+def test_deduplication_reports_partial_loss_of_its_data_until_the_set_of_seen_keys_is_reset(
+    tmp_path,
+):
     async def scenario(cluster, exact):
         ends = [part for at in range(3, 6) for part in (range(at), range(6 - at, 6))]
         for places in [*itertools.combinations(range(6), 2), *ends]:
@@ -105,7 +107,9 @@ def test_lost_log_segment_is_reported_even_by_a_coordinator_with_a_stale_cache(t
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_returns_only_after_the_stored_checksum_covers_the_new_keys(tmp_path):
+def test_adding_a_key_to_a_deduplication_set_returns_only_after_the_sets_checksum_is_updated(
+    tmp_path,
+):
     async def scenario(cluster, exact):
         async def entry(key):
             await exact.first_seen([key])
@@ -130,7 +134,9 @@ def test_first_seen_returns_only_after_the_stored_checksum_covers_the_new_keys(t
 
 
 @pytest.mark.parametrize("numbers", [(6, 7), (0, 1, 40)])
-def test_first_seen_reports_missing_segments_in_a_log_from_an_earlier_release(tmp_path, numbers):
+def test_missing_segments_are_reported_in_a_deduplication_log_from_an_earlier_release(
+    tmp_path, numbers
+):
     async def scenario(cluster, exact):
         await log_of_an_earlier_release(exact, numbers)
         await assert_reported(exact)
@@ -138,7 +144,7 @@ def test_first_seen_reports_missing_segments_in_a_log_from_an_earlier_release(tm
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_adds_a_checksum_to_a_log_written_by_an_earlier_release(tmp_path):
+def test_deduplication_log_from_an_earlier_release_gets_a_checksum_on_first_use(tmp_path):
     async def scenario(cluster, exact):
         log = await log_of_an_earlier_release(exact, range(3))
         assert await exact.first_seen([2]) == [False]
@@ -149,7 +155,7 @@ def test_first_seen_adds_a_checksum_to_a_log_written_by_an_earlier_release(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_first_seen_warns_of_keys_lost_in_a_restore_but_raises_for_keys_lost_afterwards(
+def test_truncated_deduplication_log_is_a_warning_if_a_restore_caused_it_and_otherwise_an_error(
     tmp_path, monkeypatch
 ):
     async def scenario(cluster, exact):
@@ -168,7 +174,7 @@ def test_first_seen_warns_of_keys_lost_in_a_restore_but_raises_for_keys_lost_aft
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_interrupted_forget_seen_is_not_reported_as_damage(tmp_path, step):
+def test_interrupted_deletion_of_the_set_of_seen_keys_is_not_reported_as_corruption(tmp_path, step):
     async def scenario(cluster, exact):
         def counted(write):
             async def run(*arguments, **options):
@@ -209,7 +215,7 @@ def test_clearing_the_seen_keys_during_first_seen_calls_causes_no_corruption_err
 
 
 @pytest.mark.parametrize("reads", range(1, 5))
-def test_first_seen_succeeds_if_another_client_creates_and_deletes_the_set_meanwhile(
+def test_deduplication_succeeds_while_another_client_creates_and_deletes_the_set_of_seen_keys(
     tmp_path, reads
 ):
     async def scenario(cluster, exact):

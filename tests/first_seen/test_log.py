@@ -73,7 +73,7 @@ def test_index_of_seen_keys_behaves_like_a_dict_and_keeps_its_hash_buckets_small
     assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
 
 
-def test_concurrent_requests_share_one_log_append_and_a_key_is_new_only_to_the_first():
+def test_concurrent_deduplication_requests_share_one_log_append_and_only_the_first_claims_a_key():
     machine, stored = SeenLog(2**20), {}
     machine.on_add_keys("a", entry(b"a", [1, 2]), 1)
     machine.on_add_keys("b", entry(b"b", [2, 3]), 1)
@@ -84,7 +84,9 @@ def test_concurrent_requests_share_one_log_append_and_a_key_is_new_only_to_the_f
 
 
 @pytest.mark.parametrize("missing_bytes, sizes", [(0, [2, 1]), (1, [1, 1, 1])])
-def test_requests_share_a_log_append_only_up_to_the_value_size_limit(missing_bytes, sizes):
+def test_requests_are_batched_into_one_log_segment_only_while_it_fits_in_a_single_stored_value(
+    missing_bytes, sizes
+):
     entries, stored = [entry(b"a", [key]) for key in range(3)], {}
     machine = SeenLog(len(segments.encode(entries[:2])) - missing_bytes)
     for one in entries:
@@ -120,7 +122,7 @@ def test_keys_seen_before_are_answered_from_memory():
     assert machine.advance(0) == [Reply("b", KeysAdded(b"\0\0"))]
 
 
-def test_retried_task_sees_its_keys_as_new_again_even_if_it_batches_them_differently():
+def test_retried_task_is_not_told_that_its_own_keys_are_duplicates_even_if_it_rebatches_them():
     machine, stored = SeenLog(2**20), {}
     assert ask(machine, stored, of_run(b"other", 0), [9]) == [1]
     assert ask(machine, stored, of_run(b"task", 0, call=1), [1, 2, 9]) == [1, 1, 0]
@@ -195,7 +197,7 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
     assert machine.on_appended(True) == [Reply("late", KeysAdded(b"\0\1"))]
 
 
-def test_request_that_expires_while_the_log_is_loading_gets_a_timeout_error():
+def test_request_times_out_if_its_deadline_passes_while_the_deduplication_log_is_being_loaded():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)

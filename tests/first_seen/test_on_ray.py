@@ -24,7 +24,9 @@ def cluster(real_cluster):
     return real_cluster
 
 
-def test_retried_task_sees_the_keys_of_its_first_attempt_as_new_again(cluster, tmp_path):
+def test_retried_task_is_not_told_that_the_keys_of_its_first_attempt_are_duplicates(
+    cluster, tmp_path
+):
     @ray.remote(retry_exceptions=True, max_retries=1)
     def work(client):
         calls = [client.exact.first_seen(keys, name="task") for keys in (["a", "b"], ["b", "c"])]
@@ -39,7 +41,9 @@ def test_retried_task_sees_the_keys_of_its_first_attempt_as_new_again(cluster, t
         assert ray.get(work.remote(client), timeout=120) == [[False, False], [False, False]]
 
 
-def test_call_from_a_background_thread_of_a_task_warns_unless_it_has_a_call_id(cluster):
+def test_deduplication_warns_of_a_missing_idempotency_key_in_a_ray_tasks_background_thread(
+    cluster,
+):
     @ray.remote
     def work(client, call_id):
         with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as thread:
@@ -72,7 +76,7 @@ def test_dataset_deduplication_loses_no_row_if_a_worker_dies_after_marking_it_as
     assert sorted(row["url"] for row in unique) == sorted(f"/{n}" for n in range(70))
 
 
-def test_first_seen_warns_in_nested_tasks_and_async_actors_but_not_in_top_level_tasks(
+def test_deduplication_warns_that_it_cannot_detect_retries_of_nested_tasks_and_async_actors(
     cluster, capfd
 ):
     def warnings_of(client):
@@ -110,7 +114,9 @@ def await_output(capfd, text):
         shown += "".join(capfd.readouterr())
 
 
-def test_first_seen_in_a_subprocess_of_a_ray_task_sends_a_warning_to_the_driver(cluster, capfd):
+def test_driver_is_warned_if_a_ray_tasks_subprocess_deduplicates_without_an_idempotency_key(
+    cluster, capfd
+):
     @ray.remote(num_cpus=0)
     def work():
         program = "import dynamo_ray.first_seen.client as f; f.prepare_call([], 'name', None)"

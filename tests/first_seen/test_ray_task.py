@@ -73,7 +73,9 @@ def test_deduplication_without_a_call_id_warns_where_task_retries_are_undetectab
     assert [reason in text for text in caller_in.pushed] == [True], "the driver is told once"
 
 
-def test_first_seen_warns_in_a_subprocess_of_a_ray_task_but_not_in_a_submitted_job(monkeypatch):
+def test_ray_task_id_lookup_warns_in_a_subprocess_of_a_task_but_not_in_a_ray_job(
+    monkeypatch,
+):
     monkeypatch.delitem(sys.modules, "ray", raising=False)
     monkeypatch.setenv("RAY_RAYLET_PID", "1")
     monkeypatch.setattr(subprocesses, "call", told := Mock(side_effect=TimeoutError))

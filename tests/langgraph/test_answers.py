@@ -60,7 +60,7 @@ def test_answering_an_interrupt_twice_fails_instead_of_answering_the_next_interr
     in_virtual_time(scenario)
 
 
-def test_run_that_checkpoints_only_at_exit_ignores_another_runs_answer_to_an_interrupt(
+def test_graph_run_that_checkpoints_only_on_exit_ignores_another_runs_resume_value(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -77,7 +77,7 @@ def test_run_that_checkpoints_only_at_exit_ignores_another_runs_answer_to_an_int
 
 
 @pytest.mark.parametrize("is_replaced", [False, True], ids=["finished", "replaced by id"])
-def test_stored_resume_value_of_an_unfinished_run_can_be_reused_or_replaced(
+def test_resumed_graph_uses_the_stored_answer_to_an_interrupt_unless_given_a_new_one(
     in_virtual_time, is_replaced
 ):
     async def scenario(saver):
@@ -173,7 +173,7 @@ def test_conversation_lock_is_released_only_after_an_abandoned_graph_run_has_sav
     in_virtual_time(scenario)
 
 
-def test_pending_checkpoints_are_saved_at_unlock_even_after_another_run_failed_to_get_the_lock(
+def test_run_rejected_as_busy_does_not_stop_the_lock_holder_from_saving_its_checkpoints(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -241,7 +241,7 @@ def test_concurrent_graph_runs_on_one_thread_conflict_even_if_they_share_a_runco
     in_virtual_time(scenario)
 
 
-def test_conversation_lock_excludes_other_runs_even_after_the_threads_data_has_expired(
+def test_conversation_lock_still_excludes_other_runs_after_the_checkpoint_ttl_has_passed(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -257,7 +257,7 @@ def test_conversation_lock_excludes_other_runs_even_after_the_threads_data_has_e
     in_virtual_time(scenario, ttl_s=1)
 
 
-def test_conversation_lock_raises_a_clear_error_if_nested_or_given_a_config_as_thread_id(
+def test_conversation_lock_raises_a_clear_error_if_nested_or_given_a_dict_instead_of_an_id(
     in_virtual_time,
 ):
     async def scenario(saver):

@@ -276,7 +276,7 @@ def test_langgraph_thread_lock_works_in_a_generator_resumed_in_another_contextva
     assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
 
 
-def test_thread_lock_of_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
+def test_blocking_client_renews_its_conversation_lock_and_can_run_subgraphs_under_it(saver):
     exact, key = saver._connection.client.exact, saver._threads.named("t").keys.turn
 
     async def take_asynchronously():

@@ -74,11 +74,11 @@ def test_run_may_write_until_another_writer_takes_over_the_thread(start):
     assert refusal(DELETED, "me", seen, True) is Refusal.DELETED
 
 
-def test_write_gets_no_conflict_if_the_caller_has_not_read_the_thread():
+def test_blind_write_to_a_conversation_is_never_refused_as_a_conflict():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_locking_a_thread_keeps_the_ttl_but_aborts_any_unfinished_history_rewrite():
+def test_starting_a_run_keeps_the_conversations_ttl_and_aborts_a_prune_in_progress():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -88,7 +88,7 @@ def write(channel, epoch, task_id="task", slot=0, path=""):
     return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
 
 
-def test_duplicate_task_write_is_ignored_but_a_later_error_replaces_the_earlier_error():
+def test_task_that_is_saved_twice_keeps_its_first_output_but_its_latest_error():
     log = [write("x", 1), write("__error__", 1, slot=-1), write("x", 2)]
     log += [write("__error__", 2, slot=-1), write("x", 2, "a", path="~")]
     assert admission.effective_writes(log) == [log[3], log[0], log[4]]
@@ -104,9 +104,7 @@ def test_duplicate_task_write_is_ignored_but_a_later_error_replaces_the_earlier_
         ([], False),
     ],
 )
-def test_stored_resume_value_stays_valid_until_a_graph_task_interrupts_again_or_fails(
-    others, is_open
-):
+def test_resumed_run_counts_as_in_progress_until_an_interrupt_or_error_is_stored(others, is_open):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
         assert admission.stored_answer(log) == answer
@@ -138,7 +136,7 @@ def test_archiving_thread_history_loses_nothing_and_leaves_the_latest_checkpoint
     assert paging.flush(flushed, KEYS) == (flushed, {})
 
 
-def test_root_record_of_a_thread_stays_small_however_many_task_writes_are_stored():
+def test_conversation_metadata_stays_small_however_many_task_writes_are_stored():
     head = grown(EMPTY, checkpoint("a"))
     for _ in range(300):
         head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))
@@ -147,7 +145,7 @@ def test_root_record_of_a_thread_stays_small_however_many_task_writes_are_stored
 
 @pytest.mark.parametrize("is_unordered", [False, True])
 @pytest.mark.parametrize("is_split", [False, True])
-def test_encoded_root_record_does_not_depend_on_those_encoded_before(is_unordered, is_split):
+def test_conversation_metadata_round_trips_when_the_encoder_is_reused(is_unordered, is_split):
     empty = EMPTY._replace(is_unordered=is_unordered, has_split_values=is_split)
     encoder = EntryEncoder()
     for names in ("", "a", "abc", "abc", "xbc", "xbd", "xb", "b", "b" * 15, "b" * 16, ""):

@@ -136,7 +136,9 @@ def test_prune_frees_the_items_that_were_removed_from_a_list(in_virtual_time):
     in_virtual_time(scenario)
 
 
-def test_list_data_shared_by_checkpoints_expires_only_with_the_thread(in_virtual_time):
+def test_list_items_shared_by_checkpoints_do_not_expire_until_the_conversation_does(
+    in_virtual_time,
+):
     async def scenario(saver):
         for count in range(20, 28):
             await step(saver, log=LOG[:count])
@@ -148,7 +150,7 @@ def test_list_data_shared_by_checkpoints_expires_only_with_the_thread(in_virtual
     in_virtual_time(scenario, ttl_s=2)
 
 
-def test_fork_is_refused_if_the_list_data_of_its_parent_checkpoint_was_deleted_meanwhile(
+def test_forking_a_checkpoint_is_refused_if_another_client_has_deleted_its_contents(
     in_virtual_time,
 ):
     async def scenario(saver):
@@ -180,7 +182,9 @@ def test_editing_a_checkpoint_in_place_is_refused_if_it_was_pruned_meanwhile(
     in_virtual_time(scenario)
 
 
-def test_new_checkpoint_does_not_depend_on_the_list_data_of_a_deleted_checkpoint(in_virtual_time):
+def test_deleting_one_fork_of_a_checkpoint_does_not_corrupt_a_list_in_a_later_fork(
+    in_virtual_time,
+):
     async def scenario(saver):
         parent = await saver.aget_tuple(*await grow(saver, [20]))
         config, checkpoint, _, versions = child_of(parent, log=LOG[:21])
@@ -239,7 +243,9 @@ def test_checkpoints_with_long_lists_are_fetched_in_batches_of_limited_byte_size
     in_virtual_time(scenario)
 
 
-def test_checkpoint_record_stays_small_with_many_growing_lists(in_virtual_time):
+def test_checkpoint_record_stays_small_when_the_graph_state_has_fifty_growing_lists(
+    in_virtual_time,
+):
     async def scenario(saver):
         for count in (9, 10, 15):
             values = {f"log{number}": LOG[:count] for number in range(50)}

@@ -287,7 +287,7 @@ def test_checkpoint_listing_is_consistent_while_checkpoints_are_being_deleted(tm
     run(scenario())
 
 
-def test_subgraph_checkpoint_is_found_although_a_concurrent_prune_moves_it(tmp_path):
+def test_subgraph_checkpoint_is_found_even_if_the_history_is_pruned_during_the_read(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, client):
             saver = await prepared(client)

@@ -131,7 +131,7 @@ def test_read_waits_until_a_cancelled_run_has_finished_all_its_pending_writes(
     in_virtual_time(scenario, prefix="between")
 
 
-def test_failed_runs_do_not_accumulate_while_their_thread_stays_in_use(in_virtual_time):
+def test_repeated_failed_runs_of_one_conversation_do_not_accumulate_in_memory(in_virtual_time):
     async def fail(state):
         raise KeyError
 
@@ -279,7 +279,7 @@ def test_interrupt_can_be_answered_again_after_the_resuming_run_was_cancelled(
 @pytest.mark.extended
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("kind", ASKING)
-def test_interrupt_can_be_answered_again_after_a_cancellation_in_another_process(
+def test_paused_graph_can_be_resumed_after_another_process_gave_up_resuming_it(
     compare, kind, by_id, monkeypatch
 ):
     async def program(saver):
@@ -315,7 +315,7 @@ def test_graph_can_be_resumed_again_after_asyncio_timeout_cancelled_the_first_re
     compare(program)
 
 
-def test_interrupt_can_be_answered_again_after_ctrl_c_stopped_the_resuming_run(saver):
+def test_paused_graph_can_be_resumed_again_after_ctrl_c_aborted_the_first_attempt(saver):
     def pay(state):
         answer = interrupt("pay?")
         chain(None, "noted").invoke({"log": []})
@@ -402,7 +402,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
-def test_nested_graph_in_a_thread_pool_raises_a_conflict_unless_contextvars_are_copied(saver):
+def test_nested_graph_in_a_thread_pool_conflicts_with_its_parent_unless_context_is_copied(saver):
     def run(context):
         def node(state):
             with ThreadPoolExecutor(1) as pool:

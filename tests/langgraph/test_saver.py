@@ -176,7 +176,7 @@ def test_latest_checkpoint_costs_one_get_and_listing_reads_the_history_only_once
 @pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("snapshot_frequency", [4, 1000])
-def test_delta_channel_keeps_its_value_when_the_thread_is_pruned_or_copied_or_runs_are_deleted(
+def test_graph_state_stored_as_deltas_survives_prune_copy_and_run_deletion(
     saver, snapshot_frequency, durability, monkeypatch
 ):
     monkeypatch.setattr(paging, "FLUSH_BYTES", 2000)

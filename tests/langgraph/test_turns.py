@@ -203,7 +203,7 @@ def test_locking_an_empty_or_deleted_thread_leaves_no_stored_key(in_virtual_time
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True], ids=["directly", "through a wrapper"])
-def test_thread_lock_stays_held_if_a_generator_resumes_in_another_contextvars_context(
+def test_generator_holding_a_conversation_lock_keeps_it_across_contextvars_contexts(
     in_virtual_time, is_wrapped
 ):
     """Starlette, for one, resumes a generator in a new copy of the context each time."""

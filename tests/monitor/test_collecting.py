@@ -123,7 +123,7 @@ def test_poll_returns_by_its_deadline_if_nodes_hang(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_hung_node_is_reported_as_unresponsive_and_as_down_only_once_killed(
+def test_hung_node_is_reported_as_unresponsive_and_a_killed_node_as_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never_listens(record: MemberRecord) -> bool:

@@ -255,7 +255,9 @@ def test_page_shows_an_alert_while_its_web_server_is_down(served: Served, show: 
     expect(page.get_by_role("alert")).to_be_hidden(timeout=60_000)
 
 
-def test_page_sends_no_requests_after_end_of_demo(served: Served, show: Show) -> None:
+def test_page_stops_polling_once_the_server_reports_that_the_demo_cluster_has_ended(
+    served: Served, show: Show
+) -> None:
     served.remember(away="n2", seconds=300)
     page = show()
     served.poller.ended = "The demo has ended."

@@ -344,7 +344,7 @@ def test_progress_estimate_omits_the_time_left_if_the_samples_cannot_predict_it(
     assert pace.left_s == (None if left_s is None else pytest.approx(left_s))
 
 
-def test_hinted_handoff_shows_remaining_writes_and_time() -> None:
+def test_summary_shows_the_writes_and_time_remaining_in_a_hinted_handoff() -> None:
     kept = [[node("n1", hints={"n2": 600 - 50 * s}), node("n2"), node("n3")] for s in range(9)]
     [heal] = healing(watched(*kept))
     assert (heal.what, heal.much) == ("Writes for n2", "200 left")

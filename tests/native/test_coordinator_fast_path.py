@@ -382,7 +382,7 @@ def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock
 
 
 @compiled
-def test_slow_put_falls_back_to_python_early_but_slow_get_only_at_its_deadline(
+def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until_it_times_out(
     clock: Clock,
 ) -> None:
     """Handing every slow request to the slow path would make a busy coordinator busier."""

@@ -38,7 +38,7 @@ class Sent:
         return self.future.result(0) if is_taken else None
 
 
-def test_exact_write_is_encoded_alike_in_c_and_python():
+def test_linearizable_write_is_encoded_identically_in_c_and_python():
     for sent in (
         Sent(),
         Sent(condition=None, value=b""),
@@ -50,7 +50,7 @@ def test_exact_write_is_encoded_alike_in_c_and_python():
         assert sent.frames == [pack((CALL, message.KIND, NOW_MS + 2000, *to_fields(message)))]
 
 
-def test_retried_long_or_invalid_exact_write_takes_the_slow_path():
+def test_c_extension_leaves_retried_oversized_or_invalid_writes_to_python():
     numbers = "kind", "condition", "ttl_ms", "settled_ms"
     for changes in (
         {"again": True},
@@ -64,7 +64,7 @@ def test_retried_long_or_invalid_exact_write_takes_the_slow_path():
         assert sent.future is None and not sent.frames, list(changes)
 
 
-def test_exact_write_falls_back_if_it_fails_or_the_clusters_clock_is_ahead():
+def test_c_extension_leaves_replies_with_a_failure_or_a_future_timestamp_to_python():
     columns = [1], [7], [b"current"], [300]
     done = ExactDone(*columns, WALL_MS)
     assert Sent().result(done) == (1, 7, b"current", 300)

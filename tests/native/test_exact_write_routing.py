@@ -161,7 +161,7 @@ def test_invalid_linearizable_write_is_refused_before_it_reaches_a_replica(
     asyncio.run(scenario())
 
 
-def test_request_with_a_wrong_array_length_reaches_no_replica(clock: Clock) -> None:
+def test_request_with_a_corrupt_msgpack_array_header_reaches_no_replica(clock: Clock) -> None:
     def is_forwarded(payload: bytes) -> bool:
         cluster = cluster_of(clock)
         cluster.client.data_received(HEADER.pack(PREFIX, len(payload), crc32(payload)) + payload)
@@ -178,7 +178,7 @@ def test_request_with_a_wrong_array_length_reaches_no_replica(clock: Clock) -> N
     asyncio.run(scenario())
 
 
-def test_unusual_write_or_one_without_a_healthy_majority_takes_the_slow_path(
+def test_fast_path_is_skipped_for_retries_and_restores_and_oversized_values_and_quorum_loss(
     clock: Clock,
 ) -> None:
     def starts_in_c(message: ClientExact, suspected: Sequence[bytes] = ()) -> bool:
@@ -211,7 +211,7 @@ def test_linearizable_writes_take_the_slow_path_while_a_node_runs_an_older_relea
     asyncio.run(scenario())
 
 
-def test_unanswered_write_reports_an_unknown_outcome_even_if_the_fast_path_is_reset(
+def test_unanswered_write_reports_an_unknown_outcome_even_if_all_nodes_become_suspected(
     clock: Clock,
 ) -> None:
     async def scenario() -> None:

@@ -100,7 +100,7 @@ def counting(monkeypatch, owner, name):
         yield calls
 
 
-def test_members_without_c_code_use_uvloop(monkeypatch):
+def test_event_loop_is_uvloop_when_the_c_extension_is_disabled(monkeypatch):
     loops = [new_event_loop()]
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
     loops.append(new_event_loop())

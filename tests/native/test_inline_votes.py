@@ -264,7 +264,9 @@ def test_failed_fsync_is_fatal_and_recovery_suspects_data_loss(tmp_path, monkeyp
     run_for_real(scenario())
 
 
-def test_vote_gets_no_reply_from_c_if_the_sync_thread_reports_a_failed_fsync(tmp_path, monkeypatch):
+def test_failed_background_fsync_ends_the_process_without_acknowledging_the_paxos_accept(
+    tmp_path, monkeypatch
+):
     async def scenario():
         async with owners(tmp_path) as (one,):
             one.store._appends._thread._write_and_sync = lambda *_: (True, errno.EIO, 0.0)
@@ -383,7 +385,9 @@ def test_reply_that_looks_like_a_write_request_is_not_executed(tmp_path, kind):
     run(scenario())
 
 
-def test_ordinary_and_exact_writes_in_one_socket_read_are_each_logged_once(tmp_path, monkeypatch):
+def test_put_and_paxos_accepts_that_arrive_in_one_socket_read_are_each_logged_once(
+    tmp_path, monkeypatch
+):
     async def scenario():
         async with owners(tmp_path) as (one,):
             for key in (b"creates the log's segment", b"key"):

@@ -54,7 +54,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
             "write(self->file, frame.ptr, frame.size) > 0",
         ),
     ],
-    VOTES + "vote_gets_no_reply_from_c_if_the_sync_thread_reports_a_failed_fsync": [
+    VOTES + "failed_background_fsync_ends_the_process_without_acknowledging_the_paxos_accept": [
         (VOTE_LOG, "|| `sync_error`", "0"),
     ],
     VOTES + "paxos_in_c_sends_and_logs_the_same_bytes_as_in_python": [
@@ -154,11 +154,12 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (PARSER, "`row->put_id.size != PUT_ID_SIZE` || row->ttl_ms", "0"),
         (PARSER, "request->settled_ms > INT64_MAX", "0"),
     ],
-    ROUTING + "request_with_a_wrong_array_length_reaches_no_replica": [
+    ROUTING + "request_with_a_corrupt_msgpack_array_header_reaches_no_replica": [
         (PARSER, "!= count) reader->failed = `true`;\n}", "false"),
         (PARSER, "fields == 0", "0"),
     ],
-    ROUTING + "unusual_write_or_one_without_a_healthy_majority_takes_the_slow_path": [
+    ROUTING
+    + "fast_path_is_skipped_for_retries_and_restores_and_oversized_values_and_quorum_loss": [
         (PARSER, "if (`read_bool(reader)`", "read_bool(reader) && 0"),
         (PARSER, "`!reader.failed` && within_limits", "1"),
         (PARSER, "!reader.failed && `within_limits(request, limits)`", "1"),
@@ -167,7 +168,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
     ROUTING + "linearizable_writes_take_the_slow_path_while_a_node_runs_an_older_release": [
         (REQUESTS, "!coord->allows_exact_writes", "0"),
     ],
-    SENDING + "exact_write_is_encoded_alike_in_c_and_python": [
+    SENDING + "linearizable_write_is_encoded_identically_in_c_and_python": [
         (SENDER, "`put_bytes(out, NULL, 0)`;\n    else put_uint", "put_uint(out, 0)"),
         (SENDER, "PyLong_AsUnsignedLongLongMask(item)", "(uint32_t)PyLong_AsLong(item)"),
         (SENDER, "PyTuple_GET_ITEM(row, ROW_CONDITION)", "Py_None"),
@@ -175,7 +176,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (SENDER, "(row, `ROW_SETTLED`)", "ROW_TTL"),
         (SENDER, "put_bool(out, `false`)", "true"),
     ],
-    SENDING + "retried_long_or_invalid_exact_write_takes_the_slow_path": [
+    SENDING + "c_extension_leaves_retried_oversized_or_invalid_writes_to_python": [
         (SENDER, "PyObject_IsTrue(PyTuple_GET_ITEM(request, i))", "0"),
         *((SENDER, f"is_short_bytes(items[ROW_{one}])", "1") for one in ("KEY", "VALUE")),
         *(
@@ -186,7 +187,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (SENDER, "`is_exact` && is_exact_write_row", "1"),
         (SENDER, "`is_exact` ? 0 : CLIENT_PUT", "0"),
     ],
-    SENDING + "exact_write_falls_back_if_it_fails_or_the_clusters_clock_is_ahead": [
+    SENDING + "c_extension_leaves_replies_with_a_failure_or_a_future_timestamp_to_python": [
         (SENDER, "`clock_ms` > read_u64", "clock_ms ? clock_ms - 1 : 0"),
         (SENDER, "read_array(reader) != 0 || reader->failed || reader->ptr != reader->end", "0"),
         (SENDER, "kind == EXACT_DONE", "1"),
@@ -197,7 +198,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
     VOTES + "reply_that_looks_like_a_write_request_is_not_executed[Mint]": [
         (INLINE, "`conn->index < 0` ? handle_request", "1"),
     ],
-    VOTES + "ordinary_and_exact_writes_in_one_socket_read_are_each_logged_once": [
+    VOTES + "put_and_paxos_accepts_that_arrive_in_one_socket_read_are_each_logged_once": [
         (INLINE, "`counts[0]` + counts[1]", "0"),
         (INLINE, "? `log_batch(node)`", "1"),
         (INLINE, "return_owner(&node->bulk)", "true"),
@@ -255,7 +256,7 @@ def build_library(folder: Path, mutants: list[Mutant]) -> Path:
 @pytest.mark.extended
 @pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 @pytest.mark.skipif(os.environ.get(ENVIRONMENT) == "sanitize", reason="builds its own library")
-def test_each_bug_injected_into_the_c_code_that_serves_exact_keys_fails_a_test(
+def test_each_bug_injected_into_the_c_code_that_serves_linearizable_keys_fails_a_test(
     tmp_path, pytestconfig
 ):
     mutants = [mutant for caught in CAUGHT_BY.values() for mutant in caught]

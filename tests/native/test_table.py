@@ -141,7 +141,7 @@ def test_table_behaves_like_a_dict_while_it_grows_and_shrinks(keys: int) -> None
 
 
 @given(st.lists(KEYS, unique=True))
-def test_key_list_is_unchanged_after_the_table_is_cleared(keys: list[bytes]) -> None:
+def test_clearing_the_table_does_not_change_a_key_list_obtained_earlier(keys: list[bytes]) -> None:
     table = new_map()
     table.update((key, simple()) for key in keys)
     listed = keys_of(table)

@@ -74,7 +74,9 @@ def test_profiles_of_earlier_and_later_versions_are_read(at_home: Path) -> None:
         assert (profile.token, profile.data_dir) == ("drc1.x", "/data/carts")
 
 
-def test_stopped_cluster_has_no_profile_but_is_still_listed(tmp_path: Path, at_home: Path) -> None:
+def test_stopped_cluster_is_still_listed_after_its_connection_details_are_deleted(
+    tmp_path: Path, at_home: Path
+) -> None:
     """The profile file exists only while the cluster runs, because scripts test for it."""
     create_or_read(tmp_path / "elsewhere", "carts", SAID)
     data_dir = str(tmp_path / "elsewhere")
@@ -146,7 +148,7 @@ def test_data_directory_on_an_unmounted_disk_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_chosen", [False, True])
-def test_python_start_is_refused_if_the_data_disk_is_not_mounted(
+def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mounted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_chosen: bool
 ) -> None:
     """`start` refuses an unmounted disk without launching Ray.

@@ -67,7 +67,7 @@ def test_restart_reason_is_visible_to_next_process_and_status(counters: Path) ->
     assert CrashHistory("carts", "n1", "another").problem == ""
 
 
-def test_restarts_are_not_recorded_without_a_writable_home_or_an_actor_id(
+def test_crash_history_is_not_saved_without_a_ray_actor_id_or_a_writable_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert [CrashHistory("carts", "n1", "").early_exits for _ in range(5)] == [0] * 5

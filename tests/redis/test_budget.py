@@ -146,7 +146,7 @@ def test_slow_pipeline_completes_without_blocking_a_concurrent_ping(capped, name
     assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
 
 
-def test_transaction_over_its_cpu_limit_reports_either_no_effect_or_an_unknown_outcome(tmp_path):
+def test_transaction_out_of_cpu_time_reports_an_unknown_outcome_only_if_partly_applied(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, ticks = await cluster.redis(), count()
@@ -217,7 +217,7 @@ def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
 
 
 @pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
-def test_cpu_limit_applies_to_a_burst_from_many_connections_across_event_loop_iterations(
+def test_burst_of_200_commands_triggers_load_shedding_from_200_connections_but_not_from_40(
     tmp_path, are_new
 ):
     async def scenario():

@@ -146,7 +146,7 @@ def test_endless_input_takes_bounded_memory(start, chunk, count):
     assert parser.held_bytes == 0
 
 
-def test_a_value_of_100_mb_is_skipped():
+def test_100_mb_value_is_rejected_as_too_large_and_the_next_command_is_still_parsed():
     chunks = [b"*3\r\n$3\r\nset\r\n$100000000\r\n", *[b"x" * 100_000] * 1000, b"\r\n$1\r\nk\r\n"]
     assert parse([*chunks, request("ping")]) == ["too large", [b"ping"]]
 

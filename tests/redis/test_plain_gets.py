@@ -7,7 +7,7 @@ from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.redis.plain_gets import MAX_GETS, PlainGets
 
 
-def test_each_connection_gets_its_own_values_when_the_keys_need_two_requests():
+def test_each_connection_gets_its_own_values_when_an_oversized_batch_of_gets_is_split():
     fit, sizes = MAX_KEYS // MAX_GETS, []
     wanted = [[b"%d/%d" % (caller, n) for n in range(MAX_GETS)] for caller in range(fit + 1)]
 

@@ -189,7 +189,9 @@ def test_member_of_the_previous_release_blocks_opening_the_port_but_not_closing_
     assert fake.port is None and not port_changes.change("x", None).problems
 
 
-def test_opening_the_redis_port_is_refused_if_encryption_uses_only_the_shared_secret(fake) -> None:
+def test_redis_port_is_refused_if_tls_uses_the_cluster_secret_instead_of_certificate_files(
+    fake,
+) -> None:
     fake.node["tls"] = {"by": "secret"}
     with pytest.raises(dynamo_ray.SettingsError, match="cannot be combined with encrypt=secret"):
         port_changes.change("x", free_port())

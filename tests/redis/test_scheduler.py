@@ -216,7 +216,7 @@ def test_command_refused_before_taking_effect_is_retried_until_its_deadline(line
     assert not driver.scheduler._writers and driver.scheduler.wakes_at() is None
 
 
-def test_timed_out_command_is_left_out_of_its_batchs_write():
+def test_batched_write_omits_a_command_that_has_timed_out():
     driver = Driver()
     blocker = driver.add("SET a 0")
     (first,) = driver.asks()
@@ -233,7 +233,7 @@ def test_timed_out_command_is_left_out_of_its_batchs_write():
     assert driver.replies(later) is None
 
 
-def test_unexpected_exception_fails_only_its_own_command_and_without_effect():
+def test_command_that_raises_unexpectedly_writes_nothing_and_does_not_fail_other_commands():
     driver = Driver()
     broken = driver.add("APPEND a x", "GET a")
     broken.steps[1] = broken.steps[1]._replace(function=lambda cell, words: 1 / 0)

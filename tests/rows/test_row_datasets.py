@@ -248,7 +248,7 @@ def test_stored_schema_survives_a_concurrent_write_of_an_empty_dataset(store: St
     assert_same(store.read(), EVERY)
 
 
-def test_column_types_are_found_when_reading_with_a_longer_or_shorter_key_prefix(
+def test_rows_keep_their_column_types_when_read_through_a_broader_or_narrower_key_prefix(
     store: Store,
 ) -> None:
     store.write({"id": [11, 21], "x": [DAY, DAY]}, prefix=f"{store.prefix}a:")

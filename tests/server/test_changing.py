@@ -201,7 +201,7 @@ def test_partition_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path)
     run(main())
 
 
-def test_transfer_commits_are_persisted_in_batches(
+def test_joining_node_commits_several_partition_transfers_per_disk_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The commits of several transfers share a disk write, as their partitions wait for it."""
@@ -224,7 +224,7 @@ def test_transfer_commits_are_persisted_in_batches(
     run(main())
 
 
-def test_replacement_node_still_has_to_rebuild_after_a_restart(
+def test_replacement_node_restarted_before_copying_its_data_still_counts_as_incomplete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replacement node that restarts before it has copied its data still counts as incomplete.
@@ -271,7 +271,7 @@ class Source:
         self.answers.append(answer)
 
 
-def test_delayed_transfer_commit_does_not_cancel_the_rebuild_of_a_replacement_node(
+def test_late_commit_of_a_partition_transfer_does_not_mark_a_rebuilding_replica_as_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that replaces a transfer's source must still rebuild after its late commit.

@@ -74,7 +74,7 @@ def test_failed_assertion_ends_the_process(
     assert "assert self.waiting > 0" in exits.get(timeout=10)
 
 
-def test_assertion_outside_the_core_does_not_end_the_process(
+def test_failed_assertion_outside_the_protocol_state_machines_does_not_end_the_process(
     exits: SimpleQueue[str], hosted: HostedServer
 ) -> None:
     def fail() -> None:

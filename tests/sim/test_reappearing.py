@@ -58,13 +58,13 @@ class Split(Nodes):
 BOTH_VISIBLE = Split().states["b"]
 
 
-def test_checker_lets_an_overwritten_put_reappear_if_nodes_cannot_tell_it_from_a_new_put() -> None:
+def test_checker_lets_a_retry_revive_an_overwritten_value_if_it_looks_like_a_new_put() -> None:
     # If a had minted another put, b would have got the same bytes, and hiding would lose a write.
     assert Split(put_at_a=OTHER).states["b"] == BOTH_VISIBLE
     assert Split().allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_duplicate_put_left_visible_by_a_node_that_held_both_copies() -> None:
+def test_checker_reports_a_node_that_saw_a_put_and_its_retry_but_did_not_deduplicate_them() -> None:
     split = Split()
     split.log("a", BOTH_VISIBLE)
     assert not split.allows(BOTH_VISIBLE)
@@ -77,13 +77,13 @@ def test_checker_reports_an_overwritten_put_that_is_still_visible_after_replicas
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_reappearing_put_if_nodes_could_recognize_it_as_a_duplicate() -> None:
+def test_checker_reports_an_overwritten_value_revived_by_a_retry_that_nodes_could_detect() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_checker_reports_a_duplicate_of_an_overwritten_put_in_the_final_state() -> None:
+def test_checker_fails_if_an_overwritten_put_is_still_visible_when_the_simulation_ends() -> None:
     split = Split()
     split.history.finals[KEY] = {"b": BOTH_VISIBLE}
     assert any(nothing_reappears(Oracle(split.history)))

@@ -1103,7 +1103,7 @@ def test_graceful_stop_that_cannot_flush_the_log_to_a_full_disk_violates_no_inva
         assert result.ok, result.report()
 
 
-def test_crash_after_a_failed_append_and_a_snapshot_is_safe_with_memory_durability() -> None:
+def test_async_logging_violates_no_invariant_after_a_failed_append_a_snapshot_and_a_crash() -> None:
     """The append fails on a full disk, a snapshot is taken, and the node crashes before a retry."""
     plan = replace(DISKS, durability="memory", operations=20, keys=8)
     for seed in (1, 4):

@@ -65,7 +65,9 @@ def test_expired_key_is_still_listed_if_full_disks_cannot_record_its_expiry(run)
 
 @pytest.mark.parametrize("listings", [1, 4])
 @pytest.mark.parametrize("limit", [{"batch_keys": 7}, {"in_flight": 1}], ids=str)
-def test_listing_skips_expired_keys_with_low_batch_or_request_limits(monkeypatch, limit, listings):
+def test_listing_omits_expired_keys_even_if_the_cluster_limits_batch_size_or_concurrency(
+    monkeypatch, limit, listings
+):
     keys = [b"l%02d" % number for number in range(40)]
     live = keys[::19]
 
@@ -84,7 +86,7 @@ def test_listing_skips_expired_keys_with_low_batch_or_request_limits(monkeypatch
         assert play(run, list_at_once) == [live] * listings
 
 
-def test_listing_with_a_node_down_commits_missed_deletes_and_still_reaches_its_limit():
+def test_listing_repairs_a_replica_that_missed_deletes_and_still_returns_a_full_page_of_keys():
     keys = [b"l%02d" % number for number in range(9)]
 
     async def delete_six(exact):

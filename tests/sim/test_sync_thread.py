@@ -55,7 +55,9 @@ def test_simulated_disk_faults_also_exercise_the_c_code_that_logs_paxos_state(
     assert results[expected] and results[SYNCED] > 20
 
 
-def test_simulator_can_inject_crashes_at_fsyncs_that_c_code_handles(results, monkeypatch):
+def test_fsyncs_of_paxos_votes_in_the_c_extension_trigger_the_simulators_fault_injection_hook(
+    results, monkeypatch
+):
     events = Counter()
     monkeypatch.setattr(Hosts, "fire_event", lambda self, host, event: events.update([event]))
     assert run_seed(1, PLAN, ()).ok

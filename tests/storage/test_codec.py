@@ -180,7 +180,7 @@ def test_batch_with_out_of_bounds_offsets_is_refused() -> None:
             decode_batch(bytes(forged))
 
 
-def test_decreasing_offsets_and_empty_batches_are_refused() -> None:
+def test_decoder_rejects_an_arrow_batch_with_no_rows_or_with_decreasing_column_offsets() -> None:
     for size in (2, ARROW_ENCODE_ROWS):
         message = encode_batch([Record(0, b"abc", None, b"")] * size)
         ends = message.index(struct.pack("<3i", 0, 3, 6))

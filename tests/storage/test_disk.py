@@ -116,7 +116,7 @@ def test_missing_file_raises_an_error(disk: Disk) -> None:
     assert not disk.exists("nothing")
 
 
-def test_data_directory_stays_locked_until_the_disk_is_closed(disk: Disk) -> None:
+def test_data_directory_stays_locked_until_the_object_that_locked_it_is_closed(disk: Disk) -> None:
     disk.lock("LOCK")
     with pytest.raises(DirectoryInUseError):
         (RealDisk(disk.name) if isinstance(disk, RealDisk) else disk).lock("LOCK")
@@ -211,7 +211,9 @@ def test_removing_or_replacing_a_symlink_leaves_its_target_unchanged(
     assert real.read("b") == b"ours" and (tmp_path / "outside").read_bytes() == b"mine"
 
 
-def test_a_pipe_is_refused_and_does_not_hang(real: RealDisk, tmp_path: Path) -> None:
+def test_reading_or_appending_to_a_named_pipe_fails_instead_of_hanging(
+    real: RealDisk, tmp_path: Path
+) -> None:
     os.mkfifo(tmp_path / "node" / "pipe")
     with pytest.raises(UnsafePathError):
         real.read("pipe")

@@ -89,7 +89,9 @@ def test_empty_log_counts_as_incomplete_after_a_kill_in_memory_durability_mode()
     assert not looked_at(disk.killed(), durability="memory").complete
 
 
-def test_with_memory_durability_the_log_counts_as_complete_only_after_a_clean_stop() -> None:
+def test_node_that_acknowledges_before_logging_assumes_data_loss_unless_it_stopped_cleanly() -> (
+    None
+):
     """At durability `memory`, writes are acknowledged before any of them reaches the log."""
     disk, memory = MemoryDisk(), {"durability": "memory"}
     store = started(disk, **memory)

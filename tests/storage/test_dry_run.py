@@ -48,7 +48,9 @@ def apply_step(disk: Any, step: tuple[Any, ...]) -> None:
 
 @pytest.mark.extended
 @given(STEPS)
-def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[Any, ...]]) -> None:
+def test_dry_run_simulates_file_operations_faithfully_without_changing_the_underlying_disk(
+    steps: list[tuple[Any, ...]],
+) -> None:
     underlying, twin = base(), base()
     before = underlying.contents()
     dry_run = DryRunDisk(underlying)
@@ -68,7 +70,7 @@ def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[
     assert underlying.contents() == before and underlying.calls == base().calls
 
 
-def test_dry_run_disk_lists_the_changes() -> None:
+def test_dry_run_lists_the_file_changes_that_it_would_have_made() -> None:
     dry_run = DryRunDisk(base())
     dry_run.truncate("a", 4)
     dry_run.append("a", b"xy")

@@ -38,7 +38,7 @@ def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
     return disk.unplugged("synced", "synced")
 
 
-def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> None:
+def test_recovery_after_a_reboot_trusts_a_killed_nodes_log_if_the_watchdog_fsynced_it() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     found = looked_at(on_another_machine(disk), boot_id="boot 2")
@@ -46,7 +46,7 @@ def test_log_fsynced_after_a_kill_counts_as_complete_on_another_machine() -> Non
     assert held(found) == replayed(RECORDS)
 
 
-def test_log_not_fsynced_after_a_kill_counts_as_incomplete_on_another_machine() -> None:
+def test_recovery_after_a_reboot_assumes_data_loss_if_a_killed_nodes_log_was_not_fsynced() -> None:
     assert looked_at(on_another_machine(killed()), boot_id="boot 2").doubted == EVERY
 
 
@@ -58,7 +58,7 @@ def test_log_is_not_marked_as_fsynced_if_the_fsync_fails() -> None:
     assert not disk.exists(ENDED)
 
 
-def test_log_counts_as_incomplete_after_a_failed_fsync_even_without_a_reboot() -> None:
+def test_recovery_assumes_data_loss_after_a_failed_fsync_even_if_the_page_cache_survived() -> None:
     """The kernel reports a failed fsync only once, so the fsync at the next start would succeed."""
     for durability in ("written", "synced"):
         disk = killed(durability=durability)
@@ -68,7 +68,7 @@ def test_log_counts_as_incomplete_after_a_failed_fsync_even_without_a_reboot() -
         assert looked_at(disk.killed(), durability=durability).doubted == EVERY
 
 
-def test_log_marked_as_fsynced_no_longer_counts_as_complete_after_new_unsynced_writes() -> None:
+def test_recovery_after_a_reboot_assumes_data_loss_if_the_log_grew_since_its_last_fsync() -> None:
     disk = killed()
     mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
@@ -76,7 +76,7 @@ def test_log_marked_as_fsynced_no_longer_counts_as_complete_after_new_unsynced_w
     assert looked_at(on_another_machine(disk.killed()), boot_id="boot 3").doubted == EVERY
 
 
-def test_log_of_a_killed_node_is_not_marked_as_fsynced_if_the_node_has_since_restarted() -> None:
+def test_log_is_not_marked_as_durable_if_a_restarted_node_wrote_to_it_since_it_was_synced() -> None:
     disk = killed()
     synced = sync_log(disk)
     started(disk).append([record(50)])
@@ -85,7 +85,7 @@ def test_log_of_a_killed_node_is_not_marked_as_fsynced_if_the_node_has_since_res
     assert not left.exists(ENDED)
 
 
-def test_watchdog_does_not_mark_the_log_as_fsynced_if_a_restarted_node_appends_meanwhile(
+def test_watchdog_does_not_mark_the_log_as_durable_if_the_node_restarts_during_the_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = killed()
@@ -107,15 +107,13 @@ def test_log_counts_as_incomplete_if_it_is_truncated_after_being_marked_as_fsync
     assert looked_at(disk, boot_id="boot 2").doubted == EVERY
 
 
-def test_node_with_memory_durability_assumes_data_loss_after_a_kill_despite_an_fsynced_log() -> (
-    None
-):
+def test_crash_in_memory_durability_mode_counts_as_data_loss_even_if_the_log_was_fsynced() -> None:
     disk = killed(durability="memory")
     mark_ended(disk, sync_log(disk))
     assert looked_at(disk, boot_id="boot 2", durability="memory").doubted == EVERY
 
 
-def test_directory_without_a_log_is_not_marked_as_fsynced() -> None:
+def test_missing_log_is_not_marked_as_durable() -> None:
     disk = MemoryDisk()
     mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)

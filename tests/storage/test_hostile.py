@@ -188,7 +188,7 @@ def place_of(node: Path, name: str) -> Path:
 
 @pytest.mark.parametrize("kind", ["link", "pipe", "folder"])
 @pytest.mark.parametrize("name", LINKS)
-def test_link_pipe_or_folder_in_place_of_a_file_is_never_followed(
+def test_symlink_fifo_or_directory_in_place_of_a_data_file_is_reported_as_damage(
     node: Path, outside: Path, name: str, kind: str
 ) -> None:
     path = place_of(node, name)

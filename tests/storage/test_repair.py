@@ -300,7 +300,7 @@ def test_log_record_with_malformed_handoff_hints_marks_its_partition_as_damaged(
     assert written_by_a_node(30).key not in held(found) and found.quarantined == set(place)
 
 
-def test_repair_preserves_tombstones_and_does_not_bring_back_dropped_keys() -> None:
+def test_repair_preserves_tombstones_and_does_not_bring_back_discarded_hinted_replicas() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([GOOD, HINTED])

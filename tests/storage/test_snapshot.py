@@ -220,7 +220,7 @@ def test_failed_log_append_aborts_the_snapshot_in_progress() -> None:
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
 
 
-def test_failed_log_append_also_aborts_the_snapshot_of_a_node_that_started_on_a_full_disk() -> None:
+def test_running_snapshot_is_aborted_if_a_log_append_fails_on_a_store_not_yet_writable() -> None:
     disk = with_snapshot()
     disk.room = 0
     store, _ = recovered(disk)

@@ -154,7 +154,7 @@ def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | Non
 # ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
-def test_recovery_callback_also_receives_overwrites_logged_before_the_snapshot() -> None:
+def test_recovery_lists_overwritten_values_even_from_log_records_older_than_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -178,7 +178,7 @@ def test_recovery_callback_also_receives_overwrites_logged_before_the_snapshot()
     assert reported == [(b"k", b"three", b"four")]
 
 
-def test_recovery_reports_each_value_change_once_even_for_writes_made_during_a_snapshot() -> None:
+def test_recovery_lists_each_value_overwritten_during_a_snapshot_exactly_once() -> None:
     disk = MemoryDisk()
     store = started(disk)
     states = [b"one", b"two", b"three", b"four"]
@@ -194,7 +194,7 @@ def test_recovery_reports_each_value_change_once_even_for_writes_made_during_a_s
     assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
-def test_recovery_reports_old_and_new_value_of_a_write_that_survived_only_in_the_snapshot() -> None:
+def test_recovery_detects_an_overwrite_that_reached_the_snapshot_but_not_the_log() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])

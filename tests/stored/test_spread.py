@@ -33,11 +33,11 @@ def test_saving_the_redis_port_preserves_the_other_stored_settings(folder: Path)
     assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
 
 
-def test_disk_name_saved_in_a_data_directory_is_not_overwritten(folder: Path) -> None:
+def test_data_directory_keeps_its_saved_disk_id_when_offered_a_new_one(folder: Path) -> None:
     assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
-def test_golden_cluster_data_still_marks_the_machine_of_a_removed_node_as_not_to_be_reused(
+def test_cluster_metadata_from_an_older_build_still_tells_which_machine_had_a_node_removed(
     folder: Path,
 ) -> None:
     stored = read_stored(folder)

@@ -35,20 +35,20 @@ def reply_to(at: Stage, command: str) -> str:
 # 4.1 System interface
 
 
-def test_4_1_get_returns_conflicting_values_with_context() -> None:
+def test_paper_section_4_1_get_returns_conflicting_values_with_context() -> None:
     at = stage("cluster nodes=3", "put cart milk", "put cart eggs context=concurrent")
     assert reply_to(at, "get cart") == "milk and eggs"
     assert at.contexts["cart"]
 
 
-def test_4_1_context_is_valid_only_for_its_key() -> None:
+def test_paper_section_4_1_context_is_valid_only_for_its_key() -> None:
     keys = ContextKeys(b"cluster", [b"secret"])
     token = keys.token(b"cart", CONCURRENT)
     assert keys.open(b"cart", token) == CONCURRENT
     assert keys.open(b"another", token) is None
 
 
-def test_4_1_md5_on_the_key_gives_a_128_bit_identifier() -> None:
+def test_paper_section_4_1_md5_on_the_key_gives_a_128_bit_identifier() -> None:
     identifier = int.from_bytes(md5(b"cart", usedforsecurity=False).digest(), "big")
     for partitions in (1, 7, 256, 1000):
         assert partition_of(b"cart", partitions) == identifier * partitions >> 128
@@ -57,26 +57,26 @@ def test_4_1_md5_on_the_key_gives_a_128_bit_identifier() -> None:
 # 4.2 and 4.3 Partitioning and replication
 
 
-def test_4_3_each_data_item_is_replicated_at_n_distinct_hosts() -> None:
+def test_paper_section_4_3_each_data_item_is_replicated_at_n_distinct_hosts() -> None:
     ring = claim(MEMBERS, 64)
     assert all(len(set(ring.owners(partition))) == 3 for partition in range(64))
 
 
-def test_4_3_preference_list_has_owners_first_and_then_all_nodes() -> None:
+def test_paper_section_4_3_preference_list_has_owners_first_and_then_all_nodes() -> None:
     ring = claim(MEMBERS, 64)
     for partition in range(64):
         assert ring.preference(partition)[:3] == ring.owners(partition)
         assert sorted(ring.preference(partition)) == sorted(m.node for m in MEMBERS)
 
 
-def test_4_6_replicas_are_spread_over_zones() -> None:
+def test_paper_section_4_6_replicas_are_spread_over_zones() -> None:
     ring = claim(MEMBERS, 64)
     zone = {member.node: member.zone for member in MEMBERS}
     for partition in range(64):
         assert len({zone[node] for node in ring.owners(partition)}) == 3
 
 
-def test_6_2_partitions_are_distributed_evenly() -> None:
+def test_paper_section_6_2_partitions_are_distributed_evenly() -> None:
     ring = claim(MEMBERS, 256)
     slots = Counter(node for partition in range(256) for node in ring.owners(partition))
     assert set(slots.values()) == {256 * 3 // 6}
@@ -85,12 +85,12 @@ def test_6_2_partitions_are_distributed_evenly() -> None:
 # 4.4 Data versioning
 
 
-def test_4_4_put_with_context_replaces_previous_version() -> None:
+def test_paper_section_4_4_put_with_context_replaces_previous_version() -> None:
     at = stage("cluster nodes=3", "put cart milk", "get cart", "put cart eggs context=cart")
     assert reply_to(at, "get cart") == "eggs"
 
 
-def test_4_4_put_with_merged_context_reconciles_branches() -> None:
+def test_paper_section_4_4_put_with_merged_context_reconciles_branches() -> None:
     d2 = mint(None, dot("x", 1), None, body(b"D2")).state
     d3 = mint(d2, dot("y", 1), clock_of(d2), body(b"D3")).state
     d4 = mint(d2, dot("z", 1), clock_of(d2), body(b"D4")).state
@@ -100,13 +100,13 @@ def test_4_4_put_with_merged_context_reconciles_branches() -> None:
     assert shown(merge(d5, both)) == {dot("x", 2): b"D5"}
 
 
-def test_4_4_put_is_accepted_while_all_owners_are_down() -> None:
+def test_paper_section_4_4_put_is_accepted_while_all_owners_are_down() -> None:
     """A put succeeds as long as W nodes are reachable, even if none of them is an owner."""
     at = stage("cluster nodes=6", "crash n0", "crash n1", "crash n2", "suspect n0 n1 n2")
     assert reply_to(at, "put cart milk") == "ok"
 
 
-def test_4_4_clock_does_not_grow_with_number_of_puts() -> None:
+def test_paper_section_4_4_clock_does_not_grow_with_number_of_puts() -> None:
     at = stage("cluster nodes=3", *["get cart", "put cart x context=cart"] * 100)
     held, _ = at.actors["n0"].disk[b"cart"]
     assert len(decode(held).clock.vector) == 1
@@ -115,14 +115,14 @@ def test_4_4_clock_does_not_grow_with_number_of_puts() -> None:
 # 4.5 Execution of get and put
 
 
-def test_4_5_r_and_w_set_how_many_nodes_must_take_part() -> None:
+def test_paper_section_4_5_r_and_w_set_how_many_nodes_must_take_part() -> None:
     at = stage("cluster nodes=3 r=1 w=3", "put cart milk", "crash n0", "crash n1")
     assert reply_to(at, "get cart") == "milk"
     assert reply_to(at, "put cart eggs w=1") == "ok"
     assert reply_to(at, "put cart eggs strict") != "ok"
 
 
-def test_4_5_strict_read_sees_strict_write_with_one_owner_down() -> None:
+def test_paper_section_4_5_strict_read_sees_strict_write_with_one_owner_down() -> None:
     """Strict quorums of two out of three owners always overlap, unlike sloppy ones."""
     for down in ("n0", "n1", "n2"):
         at = stage("cluster nodes=3", "put cart milk strict", f"crash {down}")
@@ -132,7 +132,7 @@ def test_4_5_strict_read_sees_strict_write_with_one_owner_down() -> None:
 # 4.6 Hinted handoff
 
 
-def test_4_6_hint_is_delivered_when_owner_recovers() -> None:
+def test_paper_section_4_6_hint_is_delivered_when_owner_recovers() -> None:
     at = stage("cluster nodes=4", "crash n0", "put cart milk")
     assert at.run("hints") == ["n3 keeps cart for n0"]
     at.run("restart n0")
@@ -140,7 +140,7 @@ def test_4_6_hint_is_delivered_when_owner_recovers() -> None:
     assert b"cart" in at.actors["n0"].disk and b"cart" not in at.actors["n3"].disk
 
 
-def test_4_6_write_with_w_1_is_refused_only_if_all_nodes_are_down() -> None:
+def test_paper_section_4_6_write_with_w_1_is_refused_only_if_all_nodes_are_down() -> None:
     at = stage("cluster nodes=4 w=1", *[f"crash n{i}" for i in range(3)], "suspect n0 n1 n2")
     assert reply_to(at, "put cart milk") == "ok"
     at.run("crash n3")
@@ -150,7 +150,7 @@ def test_4_6_write_with_w_1_is_refused_only_if_all_nodes_are_down() -> None:
 # 4.8.3 Failure detection
 
 
-def test_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
+def test_paper_section_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
     """Requests bypass a suspected node, and return to it when the suspicion ends."""
     at = stage("cluster nodes=4", "suspect n0")
     assert at.run("put cart milk")[0] == "co -> n1  Mint cart=milk"
@@ -161,14 +161,14 @@ def test_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
 # 5 Implementation
 
 
-def test_5_read_repair_updates_stale_replica() -> None:
+def test_paper_section_5_read_repair_updates_stale_replica() -> None:
     at = stage("cluster nodes=3", "crash n2", "put cart milk", "restart n2")
     assert b"cart" not in at.actors["n2"].disk
     assert reply_to(at, "get cart") == "milk"
     assert b"cart" in at.actors["n2"].disk
 
 
-def test_5_repeated_put_with_same_id_is_applied_once() -> None:
+def test_paper_section_5_repeated_put_with_same_id_is_applied_once() -> None:
     """The put id makes a retry idempotent. The paper does not cover retries."""
     at = stage("cluster nodes=3", "put cart milk id=1", "put cart milk id=1")
     held, _ = at.actors["n0"].disk[b"cart"]

@@ -12,7 +12,9 @@ from dynamo_ray.wire.flush_scheduler import scheduler_for
 ECHO = 7
 
 
-def test_scheduled_work_runs_before_the_flush(on_one_loop: Any, new_pair: Any) -> None:
+def test_replies_queued_by_a_pre_flush_callback_are_sent_in_one_socket_write(
+    on_one_loop: Any, new_pair: Any
+) -> None:
     """A node relies on this to log a chunk's records in one append and reply in one write."""
 
     @on_one_loop
@@ -39,7 +41,7 @@ def test_scheduled_work_runs_before_the_flush(on_one_loop: Any, new_pair: Any) -
         assert net.ends.all() == [[3]] * 3
 
 
-def test_work_scheduled_outside_a_socket_read_runs_in_the_next_iteration(
+def test_pre_flush_callback_runs_in_the_next_loop_iteration_if_no_socket_read_is_in_progress(
     on_one_loop: Any, new_pair: Any
 ) -> None:
     @on_one_loop

@@ -25,7 +25,9 @@ secrets = st.binary(min_size=32, max_size=32)
 
 
 @given(secrets)
-def test_client_token_is_a_short_ascii_encoding_of_the_client_key(secret: bytes) -> None:
+def test_access_token_is_a_short_ascii_encoding_of_the_clients_authentication_key(
+    secret: bytes,
+) -> None:
     token = client_token(secret)
     key = hmac.digest(secret, b"dynamo_ray/1 client", "sha256")
     assert client_credentials(token).key == client_key(token) == key
@@ -86,7 +88,7 @@ def test_secret_of_wrong_length_is_refused(length: int) -> None:
         client_token(b"x" * length)
 
 
-def test_peer_and_client_keys_of_every_secret_are_accepted() -> None:
+def test_each_cluster_secret_yields_one_authentication_key_for_peers_and_one_for_clients() -> None:
     valid_keys = keys_by_id([b"a" * 32, b"b" * 32])
     assert sorted(role for role, _ in valid_keys.values()) == [CLIENT, CLIENT, PEER, PEER]
     assert valid_keys[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))

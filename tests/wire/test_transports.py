@@ -15,7 +15,7 @@ class DerivedLoop(uvloop.Loop):
 
 
 @pytest.mark.parametrize("loop", [uvloop.Loop, DerivedLoop, asyncio.SelectorEventLoop])
-def test_socket_that_the_peer_has_already_reset_cannot_be_closed_twice(loop):
+def test_socket_object_keeps_no_stale_file_descriptor_if_the_connection_fails_immediately(loop):
     lost = asyncio.Event()
 
     class Greeter(asyncio.Protocol):

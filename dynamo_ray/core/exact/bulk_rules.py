@@ -125,13 +125,10 @@ def _may_accept(
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:
-    """Return whether `content` is safe to store under a key that may have been garbage-collected.
-
-    The new record must have a higher version than any collected key of the partition. It must also
-    make replicas refuse late retries of the writes to those keys.
-    """
+    """Return whether `content` is safe to store under a key that may have been removed earlier."""
     new = decode_content(content)
-    # Its version must exceed those of all collected keys. It must reject retries of their writes.
+    # The watermark holds the highest version and operation id of the partition's removed keys. No
+    # version may repeat, and a late retry of one of their writes must be refused as too old.
     return new.version > meta.watermark.version and new.forgotten >= meta.watermark.id
 
 

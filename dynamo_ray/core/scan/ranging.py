@@ -100,7 +100,10 @@ class PrefixListing:
         return [self._end()]
 
     def without_expired(self, page: KeyPage, reply: ExactDone | Refused) -> KeyPage:
-        """Remove the keys that looked expired from `page`, unless a reread (`reply`) found them."""
+        """Return `page` without expired keys.
+
+        `reply` answers a linearizable get of the keys that a replica reported as expired.
+        """
         failed, absent = page.expired, set(page.expired)
         if isinstance(reply, ExactDone):
             failed = [page.expired[failure.index] for failure in reply.failures]

@@ -251,7 +251,7 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
     assert output_of(program, tmp_path, "start", "a", "--ray-address", "local").endswith("launched")
 
 
-def test_ray_address_local_is_refused_for_a_cluster_that_runs_on_an_external_ray() -> None:
+def test_start_refuses_to_use_a_local_ray_if_the_cluster_already_runs_on_an_external_one() -> None:
     site = SimpleNamespace(data_dir=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
     _check_same_place(replace(profile, ray={"started_here": True}), site)

@@ -196,7 +196,7 @@ def test_table_with_a_transaction_log_such_as_delta_lake_is_refused(
         ("metadata/v1.metadata.json", "data/country=de"),
     ],
 )
-def test_subfolder_of_a_table_with_a_transaction_log_is_refused(
+def test_load_refuses_a_subfolder_of_a_delta_lake_hudi_or_iceberg_table(
     tmp_path: Path, log: str, folder: str
 ) -> None:
     rows = {"metadata/a.metadata.json": b"", f"{folder}/0.parquet": parquet(key=["deleted"])}

@@ -167,7 +167,9 @@ def test_folder_files_are_stored_under_their_relative_paths(tmp_path: Path) -> N
     assert read(tmp_path) == ({b"a": b"", b"deep/er/b": b"\x00\xff"}, {})
 
 
-def test_load_of_a_folder_warns_that_table_files_are_stored_whole(tmp_path: Path) -> None:
+def test_loading_a_folder_warns_that_a_parquet_file_is_stored_as_one_value_instead_of_rows(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "_SUCCESS").touch()
     (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
     source = open_source(tmp_path, None, Columns(), SMALL)
@@ -276,7 +278,9 @@ def test_nan_becomes_null_and_duplicate_fields_are_refused(tmp_path: Path, endin
     assert [rows for note, rows in source.notes.items() if "NaN" in note] == [1]
 
 
-def test_duplicate_json_fields_are_refused_only_if_they_would_be_stored(tmp_path: Path) -> None:
+def test_duplicate_json_field_is_refused_only_in_the_fields_chosen_as_key_or_value(
+    tmp_path: Path,
+) -> None:
     file = ndjson(
         tmp_path,
         '{"key": "a", "v": 1, "x": 1, "x": 2}',
@@ -466,7 +470,7 @@ def test_unnamed_columns_are_omitted_with_a_warning(tmp_path: Path) -> None:
     assert set(read(table, "__index_level_0__")[0]) == {b"7"}
 
 
-def test_space_after_delimiter_is_stripped_only_if_requested_or_to_match_a_column_name(
+def test_csv_spaces_after_commas_are_stripped_on_request_or_if_needed_to_find_a_column(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "rows.csv"

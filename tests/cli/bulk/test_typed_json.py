@@ -81,7 +81,7 @@ def test_load_of_a_single_field_strips_mongodb_type_wrappers_and_says_so(
 
 
 @pytest.mark.parametrize("key", ["email", "EMAIL"])
-def test_mongodb_extended_json_is_stored_unchanged_if_the_key_field_is_plain_json(
+def test_mongodb_export_keyed_by_a_plain_string_field_is_stored_as_unchanged_extended_json(
     tmp_path: Path, key: str
 ) -> None:
     text = json.dumps(

@@ -108,7 +108,7 @@ def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
     assert fake.started == [] and list_profiles() == []
 
 
-def test_start_plan_checks_existing_data_directory(
+def test_dry_run_of_start_refuses_a_data_directory_with_another_cluster_name_or_node_count(
     dr: Command, fake: FakeRay, carts: Threaded, tmp_path: Path
 ) -> None:
     given = {**carts.cluster.config.to_dict(), "secrets": []}

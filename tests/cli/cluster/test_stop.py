@@ -141,7 +141,7 @@ def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
         (ClusterNotFoundError("?"), 0, ["/tmp/dr-played"]),
     ],
 )
-def test_stop_ends_an_unresponsive_ray_instance_unless_its_ray_version_differs(
+def test_stop_shuts_down_a_ray_instance_it_cannot_attach_to_except_on_a_ray_version_mismatch(
     dr: Command,
     fake: FakeRay,
     alive: None,

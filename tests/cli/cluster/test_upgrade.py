@@ -63,7 +63,7 @@ def test_upgrade_shows_plan_and_progress(dr: Command, fake: FakeCluster) -> None
     assert done.err.endswith("all members of carts run 0.9\n")
 
 
-def test_upgrade_plan_shows_protocol_levels_to_tell_apart_builds_with_the_same_version(
+def test_upgrade_plan_shows_protocol_versions_to_tell_apart_builds_of_the_same_release(
     dr: Command, fake: FakeCluster
 ) -> None:
     members = tuple(
@@ -75,7 +75,7 @@ def test_upgrade_plan_shows_protocol_levels_to_tell_apart_builds_with_the_same_v
 
 
 @pytest.mark.parametrize("version", ["0.9", "0.9.dev0"])
-def test_up_to_date_cluster_gets_a_hint_to_force_the_upgrade_only_on_a_development_build(
+def test_only_development_builds_suggest_forcing_an_upgrade_of_an_up_to_date_cluster(
     dr: Command, fake: FakeCluster, version: str
 ) -> None:
     fake.plan = replace(fake.plan, version=version, turns=())

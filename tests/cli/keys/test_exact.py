@@ -113,7 +113,9 @@ def test_add_accepts_exact_option_and_negative_numbers(dr: Command) -> None:
     assert dr("add", "e-down", "--exact").out == b"-1\n"
 
 
-def test_message_for_a_missing_key_says_if_it_exists_in_the_other_namespace(dr: Command) -> None:
+def test_not_found_message_hints_at_a_key_of_the_same_name_in_the_other_consistency_mode(
+    dr: Command,
+) -> None:
     dr("put", "e-held", "me", "--exact")
     nothing = dr("get", "e-held")
     assert nothing.code == 3 and "not found; there is an exact key of that name" in nothing.err
@@ -129,7 +131,9 @@ def test_message_for_a_missing_key_says_if_it_exists_in_the_other_namespace(dr: 
     assert dr("delete", "o-held").err == "'o-held' held nothing\n"
 
 
-def test_add_warns_that_an_ordinary_key_of_the_same_name_is_unchanged(dr: Command) -> None:
+def test_creating_a_counter_warns_if_an_eventually_consistent_key_has_the_same_name(
+    dr: Command,
+) -> None:
     dr("put", "o-count", "5")
     first = dr("add", "o-count")
     assert first.out == b"1\n" and "the ordinary key is unchanged" in first.err

@@ -203,7 +203,7 @@ def test_drain_or_remove_exits_2_if_it_would_leave_fewer_nodes_than_replicas(
 
 
 @pytest.mark.extended
-def test_change_with_too_few_live_replicas_exits_8_unless_forced(
+def test_membership_change_with_too_few_live_replicas_exits_8_unless_forced(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
     for name in ("n2", "n3", "n4", "n5"):  # leaves each partition at most one live replica
@@ -276,7 +276,9 @@ def test_ring_transfers_exits_0_when_nothing_moves(dr: Command, carts: Threaded)
 
 
 @pytest.mark.extended
-def test_ring_transfers_exits_9_while_replicas_are_moving(dr: Command, fragile: Threaded) -> None:
+def test_command_that_lists_ring_transfers_exits_with_code_9_while_some_are_pending(
+    dr: Command, fragile: Threaded
+) -> None:
     """A transfer to a down node stays pending, so `ring transfers` exits with 9."""
     cluster = fragile.cluster
     source, away = cluster.nodes["n1"], cluster.nodes["n5"].me

@@ -51,7 +51,9 @@ def test_failed_coordinator_scale_exits_with_error_code(
     assert done.code == code == done.json["exit_code"] and done.err.startswith("error: ")
 
 
-def test_coordinator_scale_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay) -> None:
+def test_scaling_coordinators_is_refused_if_the_running_cluster_id_differs_from_the_saved_one(
+    dr: Command, fake: FakeRay
+) -> None:
     dr("start", "carts")
     fake.cluster_id = "cd" * 16
     assert dr("coordinator", "scale", "1", "--yes").code == 8 and fake.scaled == []

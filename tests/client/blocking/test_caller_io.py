@@ -98,7 +98,7 @@ def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_cou
     assert all(setup.state(name, b"19") for name in setup.owners(b"19"))
 
 
-def test_operations_that_fall_back_to_python_give_the_usual_results(setup):
+def test_client_that_is_its_own_coordinator_handles_siblings_and_large_values_and_deletes(setup):
     client, large = setup.client, os.urandom(100_000)
     for number in range(20):
         key = b"%d" % number

@@ -123,7 +123,9 @@ def test_update_function_may_use_client(client: dynamo_ray.Client) -> None:
     assert client.get(key).value == b"other"
 
 
-def test_blocking_call_in_client_thread_is_refused(client: dynamo_ray.Client) -> None:
+def test_blocking_call_from_the_internal_event_loop_thread_of_the_client_is_refused(
+    client: dynamo_ray.Client,
+) -> None:
     ended: list[BaseException] = []
 
     async def call(_: dynamo_ray.AsyncClient) -> None:

@@ -178,7 +178,7 @@ def test_refused_linearizable_get_is_still_linearizable_when_retried(setup):
 WRITTEN = ExactDone([0], [7], [b"12"], [0])
 
 
-def test_exact_put_of_64_kib_bypasses_the_event_loop(setup):
+def test_linearizable_put_of_64_kib_bypasses_the_event_loop(setup):
     setup.coordinator.answer = lambda message: WRITTEN
     with blocked_loop(setup):
         assert setup.client.exact.put("key", bytes(1 << 16)).version == 7
@@ -189,7 +189,9 @@ def time_of(message):
     return int.from_bytes(message.ids[0][:8], "big")
 
 
-def test_linearizable_writes_bypass_the_event_loop_but_send_the_same_requests_as_batches(setup):
+def test_linearizable_write_that_bypasses_the_event_loop_sends_what_a_batch_of_one_would_send(
+    setup,
+):
     one, exact = setup.coordinator, setup.client.exact
     with blocked_loop(setup):
         one.answer = lambda message: ExactDone([1], [7], [b"held"], [0])

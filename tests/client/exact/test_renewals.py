@@ -94,7 +94,7 @@ def test_node_rejects_operations_that_only_a_newer_release_supports() -> None:
         from_fields(request.KIND, to_fields(replace(request, level=LATEST + 1)))
 
 
-def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeypatch) -> None:
+def test_ttl_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(server, "FIRST_REVISION", Level.REDIS * REVISIONS)
 
     async def scenario() -> None:

@@ -281,7 +281,7 @@ def test_long_poll_does_not_block_if_it_arrives_as_a_ray_actor_call(tmp_path):
     run(scenario())
 
 
-def test_wait_for_a_key_change_returns_if_only_one_replica_reports_the_write(tmp_path):
+def test_wait_for_a_key_change_returns_even_if_just_one_replica_reports_the_write(tmp_path):
     """The coordinator hears of the write from one owner only, because the other one then hangs."""
 
     async def scenario():

@@ -79,7 +79,9 @@ def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> Non
     run_scenario(scenario)
 
 
-def test_unanswered_request_times_out_after_a_grace_period_if_the_event_loop_was_blocked() -> None:
+def test_request_timeout_is_postponed_briefly_if_the_event_loop_was_blocked_past_the_deadline() -> (
+    None
+):
     async def scenario() -> None:
         replies = send_put(Coordinator(), 0.1)
         await asyncio.sleep(0.01)
@@ -93,7 +95,7 @@ def test_unanswered_request_times_out_after_a_grace_period_if_the_event_loop_was
     run_scenario(scenario)
 
 
-def test_request_refused_as_expired_is_resent_after_clock_update() -> None:
+def test_client_rereads_the_coordinator_clock_and_resends_a_request_refused_as_expired() -> None:
     """The coordinator's time was read late, so all deadlines derived from it are too early."""
 
     async def scenario() -> None:

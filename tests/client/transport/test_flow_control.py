@@ -349,7 +349,7 @@ def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Ex
     run(scenario())
 
 
-def test_overloaded_cluster_is_retried_beyond_default_timeout(
+def test_overload_rejections_extend_the_default_timeout_but_not_an_explicit_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(flow_control, "OVERLOAD_GRACE_S", 1.6)
@@ -437,7 +437,7 @@ def test_count_of_queued_bytes_returns_to_zero_once_all_operations_have_ended() 
     run(scenario())
 
 
-def test_only_a_few_concurrent_batch_calls_are_exempt_from_the_client_memory_limit(
+def test_batch_calls_count_toward_the_client_memory_limit_only_when_many_run_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A batch call only references its caller's data, so it counts only if there are many."""

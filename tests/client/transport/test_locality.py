@@ -129,7 +129,7 @@ def test_latency_stays_below_100_ms_when_one_machine_hangs(per_s):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_request_survives_the_loss_of_all_four_coordinators_of_its_client(fault):
+def test_client_fails_over_to_another_coordinator_when_all_those_it_uses_go_down(fault):
     with cluster_of(9) as cluster:
         cluster.model.wait(0.1)
         [client] = cluster.clients.values()

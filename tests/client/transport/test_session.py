@@ -20,7 +20,9 @@ from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 
 
-def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) -> None:
+def test_unknown_cluster_setting_from_a_newer_release_does_not_break_client_requests(
+    tmp_path: Path,
+) -> None:
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

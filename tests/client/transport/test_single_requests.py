@@ -120,7 +120,7 @@ def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 @needs_fast_path
-def test_first_linearizable_write_takes_the_fast_path_and_concurrent_ones_are_batched() -> None:
+def test_client_sends_the_first_of_20_concurrent_increments_alone_and_batches_the_rest() -> None:
     def done(message: Any) -> ExactDone:
         zeros = [0] * len(message.keys)
         return ExactDone(zeros, zeros, message.values, zeros)
@@ -251,7 +251,7 @@ def test_timeout_is_extended_while_replies_are_slow(
 
 
 @needs_fast_path
-def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
+def test_c_request_sender_uses_the_adaptive_timeout_unless_the_caller_sets_a_timeout() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
             line, named = client._shared, client.with_options(timeout_s=3.0)
@@ -268,7 +268,7 @@ def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
 
 
 @needs_fast_path
-def test_idle_fast_path_discards_its_latency_estimate() -> None:
+def test_fast_path_closes_when_idle_and_reopens_even_if_overload_raised_request_timeouts() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (_, client):
             line = client._shared
@@ -447,7 +447,9 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
 
 
 @needs_fast_path
-def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
+def test_client_sends_requests_through_the_c_extension_to_a_coordinator_in_its_own_process(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())

@@ -106,7 +106,9 @@ def test_put_has_unknown_outcome_at_the_client_timeout() -> None:
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.TOO_MANY_SIBLINGS])
-def test_unanswered_put_has_unknown_outcome_if_the_second_coordinator_fails_it(code: Code) -> None:
+def test_put_has_an_unknown_outcome_if_its_first_attempt_gets_no_reply_and_its_retry_fails(
+    code: Code,
+) -> None:
     """The first coordinator may have minted the put before it was lost (rule known-outcomes)."""
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
@@ -147,7 +149,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_successful_put_is_resent_with_the_retry_flag_so_a_pending_retry_cannot_duplicate_it(
+def test_client_asks_replicas_to_remember_a_hedged_put_so_its_late_copy_is_deduplicated(
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
@@ -175,7 +177,9 @@ def test_retried_batch_put_is_protected_from_duplicates_even_if_one_key_has_a_ba
     assert attempts.on_reply(marked, retry.message) == [Answered(marked)]
 
 
-def test_key_stored_by_the_first_put_attempt_succeeds_even_if_the_retry_is_refused() -> None:
+def test_batch_put_reports_success_for_a_key_stored_by_the_first_attempt_but_refused_on_retry() -> (
+    None
+):
     first = PutDone([None, b"L", b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
     second = PutDone([b"K+", None, b"M+"], (Failure(1, Code.INVALID_CONTEXT, 0, 0),))
     attempts = Attempts(THREE, ["c1", "c2"])
@@ -387,7 +391,7 @@ def test_unanswered_retry_ends_a_put_with_unknown_outcome_and_a_get_as_unavailab
         assert codes == [Code.TOO_MANY_SIBLINGS, end]
 
 
-def test_unavailable_key_is_reported_as_overloaded_if_its_retry_is_refused_for_overload() -> None:
+def test_put_that_fails_as_unavailable_and_then_as_overloaded_reports_the_overload() -> None:
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)
     attempts = Attempts(THREE, ["c1", "c2", "c3"])
     attempts.start()
@@ -397,7 +401,7 @@ def test_unavailable_key_is_reported_as_overloaded_if_its_retry_is_refused_for_o
 
 
 @pytest.mark.parametrize("code", [Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST, None])
-def test_put_goes_to_a_third_coordinator_if_the_second_one_never_started_the_retry(
+def test_put_is_retried_at_a_third_coordinator_if_the_second_is_unreachable_or_rejects_it(
     code: Code | None,
 ) -> None:
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
@@ -539,7 +543,7 @@ def test_unavailable_linearizable_key_is_retried_at_another_coordinator() -> Non
     assert attempts.on_reply(WRITTEN, EXACT) == [Answered(both)]
 
 
-def test_retried_linearizable_request_returns_the_latest_server_time_of_its_attempts() -> None:
+def test_merging_the_replies_to_a_retried_request_keeps_the_latest_server_timestamp() -> None:
     """With the earlier clock, the client's next operation ids might be refused as too old."""
     away = ExactDone([0], [0], [None], [0], 7, (Failure(0, Code.UNAVAILABLE, 2, 1),))
     for clock, latest in ((5, 7), (9, 9)):

@@ -88,7 +88,7 @@ def test_client_can_be_configured_to_timestamp_new_writes_without_correcting_clo
     assert client.begin(1, NOW)[0][:8] == NOW.to_bytes(8)
 
 
-def test_client_keeps_its_cluster_time_estimate_if_a_write_using_local_time_is_refused() -> None:
+def test_rejected_write_does_not_reset_the_clients_estimate_of_clock_skew() -> None:
     client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
@@ -136,7 +136,7 @@ BROKEN_RULES = {
     ),
     "any refusal sets the corrected time back": (
         (ExactClient, "on_reply", lambda c, done, ms, _: c._corrected.learn(done.clock, ms, True)),
-        test_client_keeps_its_cluster_time_estimate_if_a_write_using_local_time_is_refused,
+        test_rejected_write_does_not_reset_the_clients_estimate_of_clock_skew,
     ),
     "the client id stays when the clock is set back": (
         (exact, "IdGenerator", lambda _: IdGenerator(ME)),

@@ -21,7 +21,9 @@ def test_id_contains_time_client_and_number() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**48), st.integers(0, 2**48)), max_size=20))
-def test_new_id_is_not_older_than_any_time_seen_before(steps: list[tuple[int, int]]) -> None:
+def test_operation_id_timestamps_never_decrease_or_lag_behind_the_local_or_cluster_clock(
+    steps: list[tuple[int, int]],
+) -> None:
     clock, last = IdGenerator(ME), 0
     for wall_ms, cluster_ms in steps:
         clock.learn(cluster_ms, wall_ms)
@@ -37,7 +39,7 @@ def test_id_generator_with_a_slow_clock_keeps_the_offset_learned_from_the_cluste
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
-def test_id_timestamps_do_not_creep_forward_when_replies_echo_them() -> None:
+def test_operation_id_clock_does_not_advance_on_receiving_its_own_timestamp() -> None:
     clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)

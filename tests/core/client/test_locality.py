@@ -65,7 +65,7 @@ def test_client_tries_every_coordinator_in_an_outage_and_later_returns_to_the_fi
     assert client.choose(20 + AVOID_S) == first
 
 
-def test_client_uses_extra_coordinators_only_while_its_operation_rate_is_high():
+def test_client_connects_to_more_coordinators_only_while_its_request_rate_is_high():
     client = client_of(coordinators(30), "h0")
     client.choose(0)
     assert not any(client.on_operations(BUSY_RATE * 4, now) for now in range(1000))
@@ -81,7 +81,7 @@ def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
     assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
-def test_client_uses_locality_only_if_coordinator_machines_are_all_known_and_not_all_the_same():
+def test_locality_routing_is_off_if_all_coordinators_share_a_host_or_one_reports_no_host():
     records = coordinators(3)
     assert are_spread(records)
     assert not are_spread([*records, record("c9")])

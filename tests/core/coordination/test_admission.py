@@ -38,7 +38,7 @@ def test_batch_over_limit_or_unknown_message_is_refused_whole(message: Any, text
     assert found is not None and (found.code, found.text) == (Code.BAD_REQUEST, text)
 
 
-def test_deletes_do_not_count_toward_the_batch_size() -> None:
+def test_deletes_do_not_count_toward_the_byte_limit_of_a_batch() -> None:
     assert refusal(put_of(keys=[b"a", b"b"], values=[None, b"1234"]), False, 0, LIMITS) is None
 
 

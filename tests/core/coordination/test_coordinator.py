@@ -202,7 +202,7 @@ def test_coordinator_sends_no_copies_or_read_repairs_for_requests_that_expired_l
     assert reply(at, mint, MINTED, now=10_000.0) == []
 
 
-def test_timeout_of_a_hinted_write_is_capped_by_the_puts_replication_deadline() -> None:
+def test_hinted_write_gets_only_the_time_that_remains_for_replicating_the_put() -> None:
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -430,7 +430,7 @@ def without(node: bytes, replacement: bytes) -> Ring:
     return replace(ROUTING.ring, slots=slots, members=members)
 
 
-def test_pending_put_is_replicated_to_the_replacement_of_the_owner_that_stored_it() -> None:
+def test_put_awaiting_its_quorum_is_sent_to_the_new_replica_when_the_ring_changes() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
     second, _ = reply(at, mint, MINTED)
@@ -549,7 +549,7 @@ def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
     return first, second
 
 
-def test_batch_put_is_not_regrouped_by_new_owners_while_its_first_attempt_is_pending() -> None:
+def test_ring_change_does_not_split_a_batch_put_while_its_first_attempt_is_pending() -> None:
     at = coordinator()
     first, _ = late_and_forked(at)
     copies = reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
@@ -695,7 +695,7 @@ def test_strict_quorum_put_tries_a_suspected_owner_if_another_owner_fails(fault:
     assert not done.failures
 
 
-def test_strict_put_tries_a_suspected_owner_while_another_one_stalls() -> None:
+def test_strict_quorum_put_tries_an_owner_suspected_to_be_down_while_another_owner_stalls() -> None:
     at, _, _ = strict_put_with_a_suspected_owner()
     assert at.on_tick(0.1, WALL) == []
     (last_resort,) = at.on_tick(0.2, WALL)
@@ -723,7 +723,7 @@ def test_node_that_gets_no_more_writes_does_not_stay_flagged_as_slow(
     assert not at.speculation.slow
 
 
-def test_client_that_reads_large_values_is_allowed_fewer_reads_on_the_fast_path() -> None:
+def test_fast_path_admits_fewer_reads_from_a_client_that_fetches_large_values() -> None:
     at, large = coordinator(), state(version(dot("a", 1), bytes(100_000)))
     at.on_request("client", GET, 1.0, 0.0, WALL, "reader")  # remains open
     for fetch in at.on_request("client", GET, 1.0, 0.0, WALL, "reader"):
@@ -821,7 +821,7 @@ def test_put_retried_after_a_ring_update_skips_a_new_owner_suspected_to_be_down(
     assert call.node == OWNERS[1]
 
 
-def test_timed_out_put_is_not_resent_after_view_exchange() -> None:
+def test_put_that_timed_out_waiting_for_a_membership_update_is_not_resent_afterwards() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)
@@ -842,7 +842,9 @@ def test_put_rerouted_by_a_ring_change_fails_over_if_its_new_target_is_suspected
     assert call.node == OWNERS[1] and isinstance(call.message, Mint)
 
 
-def test_copy_goes_to_next_fallback_replica_if_the_first_became_an_owner() -> None:
+def test_hinted_write_moves_on_to_the_next_fallback_node_if_its_target_has_become_an_owner() -> (
+    None
+):
     """The first stand-in has become an owner, so it refuses a copy sent under the old epoch."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))

@@ -70,7 +70,7 @@ def test_read_repair_is_skipped_if_the_missing_write_was_only_in_flight() -> Non
     [minted_at(WALL - RECENT_MS), with_mark(RECENT, mark_of(bytes(16), put_ids_of(RECENT)[0]))],
     ids=["older", "minted twice"],
 )
-def test_read_repair_is_immediate_if_the_missing_write_is_old_or_a_duplicate_from_a_retry(
+def test_read_repair_is_immediate_for_an_old_write_or_a_write_that_was_retried(
     held: bytes,
 ) -> None:
     at = coordinator()

@@ -93,7 +93,9 @@ def test_linearizable_write_moves_to_next_owner_if_first_did_not_start_it(reply:
     assert at.requests.on_failure(1, False, 0.1, WALL) == [to_node(B, 2, again=False)]
 
 
-def test_linearizable_write_is_retried_with_retry_flag_after_lost_owner() -> None:
+def test_linearizable_write_with_an_unknown_outcome_goes_to_the_next_owner_flagged_as_a_retry() -> (
+    None
+):
     at = Coordinating()
     assert at.requests.on_failure(1, True, 0.1, WALL) == [to_node(B, 2, again=True)]
     at = Coordinating()
@@ -109,14 +111,18 @@ def test_failed_conditional_write_is_not_reported_while_a_retry_is_in_flight() -
     assert at.reply(2, DONE) == to_client(versions=[5], clock=7)
 
 
-def test_linearizable_write_succeeds_at_once_if_a_suspected_owner_reports_success() -> None:
+def test_linearizable_write_accepts_a_success_reply_from_the_original_owner_after_failover() -> (
+    None
+):
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(1, DONE) == to_client(versions=[5], clock=7)
     assert at.reply(2, REFUSED) == []
 
 
-def test_unmet_write_condition_is_returned_at_once_if_the_retry_itself_reports_it() -> None:
+def test_conditional_write_that_failed_over_returns_the_condition_failure_from_the_next_owner() -> (
+    None
+):
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
@@ -180,7 +186,9 @@ def test_linearizable_write_without_a_majority_is_unavailable_at_once() -> None:
     assert at.requests.on_request("client", PUT, 1.0, 0.0, WALL) == expected
 
 
-def test_possibly_applied_linearizable_write_has_unknown_outcome_not_unavailable() -> None:
+def test_linearizable_write_that_may_have_been_applied_reports_an_unknown_outcome_on_timeout() -> (
+    None
+):
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     for call in (2, 3):
@@ -212,7 +220,9 @@ def test_linearizable_write_is_not_retried_near_its_deadline() -> None:
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)
 
 
-def test_write_too_old_to_deduplicate_fails_on_first_try_and_is_indeterminate_on_retry() -> None:
+def test_write_with_an_expired_id_fails_definitely_unless_an_earlier_attempt_may_have_applied() -> (
+    None
+):
     at = Coordinating()
     (answer,) = at.reply(1, failed(Code.EXPIRED, 0, 0))
     assert answer.message.failures == (Failure(0, Code.EXPIRED, 0, 0),)
@@ -291,7 +301,7 @@ def test_lost_linearizable_get_is_retried_and_never_has_unknown_outcome() -> Non
     assert answer.message.failures == (Failure(0, Code.UNAVAILABLE, 2, 1),)
 
 
-def test_oversized_reply_leaves_the_outcome_of_a_linearizable_write_unknown() -> None:
+def test_oversized_reply_fails_a_read_but_a_write_is_retried_to_learn_its_outcome() -> None:
     long = Refused(Code.TOO_LONG, "")
     assert Coordinating().reply(1, long) == [to_node(B, 2, again=True)]
     (answer,) = Coordinating(GET).reply(1, long)

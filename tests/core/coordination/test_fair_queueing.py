@@ -60,7 +60,7 @@ def many(key: bytes) -> Any:
     return put_of(keys=[key] * MANY, w=1)
 
 
-def test_large_put_starts_only_as_many_writes_as_the_concurrency_limit_allows() -> None:
+def test_batch_put_writes_only_as_many_keys_at_once_as_the_concurrency_limit_allows() -> None:
     at = coordinator()
     begun = ask(at, "long", LONG)
     assert [call.message.keys for call in begun] == [[KEYS[0]], [KEYS[1]]]

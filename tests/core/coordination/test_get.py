@@ -380,7 +380,9 @@ def test_get_is_answered_once_and_correctly_in_any_event_order(
     assert driver.mended == dict.fromkeys(behind, merged)
 
 
-def test_get_asks_again_if_an_owner_that_answered_was_replaced() -> None:
+def test_get_discards_the_reply_of_a_node_replaced_during_the_read_and_asks_its_replacement() -> (
+    None
+):
     """The replaced owner may lack writes that were acknowledged by its replacement."""
     get = new_get()
     get.start()

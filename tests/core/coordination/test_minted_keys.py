@@ -61,7 +61,7 @@ def test_key_that_a_node_refuses_fails_without_failing_the_rest_of_the_batch_put
     assert list(ended.failures) == [others[0], refused, others[1]]
 
 
-def test_put_merges_the_versions_in_a_late_reply_with_those_in_the_first_reply() -> None:
+def test_put_merges_the_versions_created_by_two_replicas_if_the_second_one_replies_late() -> None:
     it = made(Minted(STATES, CLOCKS))
     assert not it.on_late(Minted(STATES, CLOCKS)), "the same result adds nothing"
     late = state(version(dot("b", 1), b"v"))

@@ -118,7 +118,9 @@ def test_versions_that_two_nodes_assigned_to_one_put_are_merged_and_replicated()
     assert put.on_minted(A, MINTED) == []  # a duplicate answer is ignored
 
 
-def test_hedged_put_applied_twice_replicates_both_versions_and_returns_their_joint_clock() -> None:
+def test_hedged_put_that_created_two_versions_replicates_both_and_returns_a_context_for_both() -> (
+    None
+):
     put = new_put(C, w=3)
     put.start()
     assert put.on_late(A) == [Send(B, AGAIN)]
@@ -175,7 +177,7 @@ def test_put_has_an_unknown_outcome_if_one_owner_refuses_it_while_another_may_ye
     assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
 
 
-def test_owner_that_refused_a_put_counts_toward_w_once_the_put_is_replicated_to_it() -> None:
+def test_replica_that_first_rejects_a_put_as_expired_but_later_stores_it_counts_toward_w() -> None:
     put = new_put(w=3)
     put.start()
     put.on_late(A)
@@ -326,7 +328,7 @@ def test_put_has_unknown_outcome_if_one_owner_never_replied_and_the_others_refus
         (Code.UNKNOWN, Code.UNKNOWN),
     ],
 )
-def test_refused_retry_of_a_put_reports_an_unknown_outcome_except_for_an_invalid_context(
+def test_possibly_applied_put_has_an_unknown_outcome_if_its_retry_hits_the_sibling_limit(
     code: Code, end: Code
 ) -> None:
     put = new_put()

@@ -54,7 +54,7 @@ def test_get_asks_all_healthy_owners() -> None:
     assert [one.node for one in begin(suspected=(B,))[1]] == [A, C]
 
 
-def test_paxos_is_used_for_all_writes_and_for_gets_without_a_healthy_majority() -> None:
+def test_get_is_sent_to_a_paxos_proposer_like_a_write_if_most_replicas_are_suspected() -> None:
     assert begin(PUT)[1] == [to_node(A, 1, again=False, at=0)]
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
 

@@ -77,7 +77,7 @@ def test_node_stays_flagged_as_slow_until_it_acknowledges_a_write() -> None:
     assert speculation.slow == frozenset()
 
 
-def test_node_that_refuses_a_write_for_lack_of_space_no_longer_counts_as_slow() -> None:
+def test_out_of_space_reply_proves_a_node_responsive_and_clears_its_slow_status() -> None:
     for code in (Code.READ_ONLY, Code.NO_MEMORY, Code.EXPIRED):
         speculation = Speculation()
         speculation.on_mint(1, A, 0.0)

@@ -121,7 +121,9 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
     assert at.missed.to_dict()["missed_by_age_ms"] == {}
 
 
-def test_fast_path_get_that_missed_a_write_on_the_slowest_owner_counts_as_one_stale_read() -> None:
+def test_get_served_in_c_counts_as_one_stale_read_if_only_the_slowest_replica_had_the_write() -> (
+    None
+):
     """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
     begun = FastPathRequest("client", message, message.KIND, "client", 1.0, 0.0, WALL, 1024)

@@ -51,7 +51,7 @@ def is_gone(stage: Stage) -> bool:
     "n, is_enabled, first",
     [(2, True, Accept), (3, True, Accept), (4, True, Vote), (3, False, Vote)],
 )
-def test_expiry_skips_paxos_prepare_only_if_that_is_enabled_and_the_quorum_size_is_two(
+def test_option_to_expire_keys_without_paxos_prepare_works_for_2_or_3_replicas_but_not_4(
     n, is_enabled, first
 ):
     stage = leased(n, is_enabled=is_enabled)

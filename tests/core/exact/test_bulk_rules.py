@@ -585,7 +585,7 @@ def passes(rule: str) -> bool:
 
 
 @pytest.mark.parametrize("rule", BULK_BREAKS)
-def test_disabling_any_rule_of_multi_key_paxos_rounds_makes_its_scenario_fail(
+def test_every_bug_injected_into_batched_paxos_is_detected(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
@@ -595,6 +595,8 @@ def test_disabling_any_rule_of_multi_key_paxos_rounds_makes_its_scenario_fail(
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 5])
-def test_paxos_write_takes_one_round_trip_except_to_a_new_key_on_over_3_replicas(n: int) -> None:
+def test_paxos_write_takes_one_round_trip_if_the_key_exists_or_there_are_at_most_3_replicas(
+    n: int,
+) -> None:
     stage = BulkStage(n)
     assert [takes_one_round_trip(stage) for _ in range(3)] == [n <= 3, True, True]

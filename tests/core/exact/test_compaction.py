@@ -174,7 +174,7 @@ def a_majority_clears_the_cutoff(patch) -> None:
     ],
     ids=lambda one: one.__name__,
 )
-def test_compaction_scenario_fails_if_its_safety_rule_is_disabled(
+def test_every_bug_injected_into_tombstone_compaction_is_detected(
     scenario, bug, stage, monkeypatch
 ) -> None:
     assert scenario(stage)
@@ -245,7 +245,9 @@ def test_failing_compactions_are_retried_with_growing_pauses(stage, monkeypatch)
     assert 2 < len(begun) < 2 * 20
 
 
-def test_partitions_are_recompacted_one_at_a_time_after_an_owner_returns(monkeypatch) -> None:
+def test_tombstone_compaction_runs_on_one_partition_at_a_time_after_a_down_replica_returns(
+    monkeypatch,
+) -> None:
     """Clearing rewrites most keys, so several at once would delay the clients' operations."""
     monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
     stage = Stage(partitions=4)

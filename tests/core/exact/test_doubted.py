@@ -12,7 +12,7 @@ SETTINGS = Settings(partitions=1)
 RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C)), (A, B, C))
 
 
-def test_acceptor_that_may_have_lost_votes_does_not_vote_after_a_log_failure() -> None:
+def test_acceptor_that_may_have_lost_votes_abstains_even_if_it_fails_to_log_that_fact() -> None:
     known = placement(RING, SETTINGS)
     maps: list[dict[bytes, bytes]] = [{}]
     first = ExactOwner(A, SETTINGS, known, maps)

@@ -7,7 +7,7 @@ import random
 from dynamo_ray.core.exact.due_index import BUCKET_MS, DueIndex
 
 
-def test_timer_wheel_returns_each_key_on_time_after_at_most_four_early_wakeups() -> None:
+def test_timer_wheel_fires_each_timer_on_time_and_cascades_it_at_most_four_times() -> None:
     rng, index, now_ms = random.Random(1), DueIndex(), 5000
     due = {(n % 4, b"%d" % n): now_ms + int(10 ** rng.uniform(0, 13)) for n in range(2000)}
     for place, due_ms in due.items():

@@ -100,14 +100,16 @@ def test_key_is_requeued_for_garbage_collection_if_its_removal_is_interrupted(st
     assert stage.owner.registers.changed == {b"a": 0}
 
 
-def test_expiring_a_key_skips_paxos_prepare_unless_its_ttl_start_time_is_only_estimated(stage):
+def test_key_whose_expiry_time_is_only_an_estimate_is_expired_by_a_full_paxos_round(
+    stage,
+):
     timers = stage.owner.acceptor.timers
     timers.start_ttl((0, b"b"), (*timers.ttl_start((0, b"b"))[:2], True))
     sent = stage.requests(stage.remove(b"a", b"b"))
     assert [(type(one), one.keys) for one in sent] == [(Accept, [b"a"]), (Vote, [b"b"])]
 
 
-def test_gc_spares_a_key_rewritten_on_other_replicas_but_expires_the_rest_of_the_batch(stage):
+def test_expiring_two_keys_together_spares_the_one_that_was_rewritten_on_other_replicas(stage):
     stage.only(1, 2)
     stage.send(1, b"b", value=b"newer", kind=Kind.PUT)
     stage.go()
@@ -126,7 +128,7 @@ def test_gc_keeps_a_tombstone_while_a_client_may_still_retry_the_write(stage, sk
     assert stage.content(b"recent") and not has_value(stage.content(b"recent"))
 
 
-def test_batch_that_exceeds_the_page_size_is_split_down_to_single_keys(stage):
+def test_gc_request_that_exceeds_the_byte_limit_is_split_down_to_single_keys(stage):
     stage.owner._remover._page_bytes = 1
     effects = stage.remove(b"a", b"b")
     assert [one.keys for one in stage.requests(effects)] == [[b"a"], [b"b"]]
@@ -134,7 +136,9 @@ def test_batch_that_exceeds_the_page_size_is_split_down_to_single_keys(stage):
 
 
 @pytest.mark.parametrize("skips_prepare", [True, False])
-def test_gc_batches_partitions_on_the_same_nodes_but_gives_each_its_own_ballot(skips_prepare):
+def test_paxos_request_that_expires_keys_of_several_partitions_has_a_valid_ballot_for_each(
+    skips_prepare,
+):
     stage = ManualStage(partitions=32)
     ring = stage.founded.ring
     led = [p for p in range(32) if ring.owners(p)[0] == stage.member.node]
@@ -175,12 +179,14 @@ def test_gc_batch_size_limit_is_shared_by_all_partitions():
     assert sum(map(len, collector._dequeue(Garbage.EXPIRED, 3).values())) == 3
 
 
-def test_node_that_is_listed_as_unreachable_still_collects_its_garbage(stage):
+def test_node_still_removes_expired_keys_if_it_is_in_its_own_list_of_unreachable_nodes(stage):
     assert stage.requests(stage.collect(0))
 
 
 @pytest.mark.parametrize("has_metadata", [True, False])
-def test_scan_of_partitions_without_keys_is_spread_over_several_steps(monkeypatch, has_metadata):
+def test_gc_scans_a_limited_number_of_partitions_per_tick_even_if_they_are_empty(
+    monkeypatch, has_metadata
+):
     monkeypatch.setattr(gc, "CHECKS_PER_STEP", 10)
     placement = founded(3, 0, 64, 10_000)
     owner = ExactOwner(b"node0000", placement.config.settings, placement, [{} for _ in range(64)])
@@ -200,7 +206,7 @@ def test_second_owner_removes_expired_values_as_soon_as_the_first_is_unreachable
     assert stage.requests(stage.collect(0), to=2)
 
 
-def test_queued_tombstone_leaves_the_queue_when_its_key_is_written_again(stage, monkeypatch):
+def test_tombstone_leaves_the_gc_queue_when_its_key_is_written_again(stage, monkeypatch):
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
     stage.finish(stage.remove(b"a", b"b"))
     stage.collect(2)
@@ -211,7 +217,7 @@ def test_queued_tombstone_leaves_the_queue_when_its_key_is_written_again(stage, 
     assert stage.owner.queued_keys == 1
 
 
-def test_collector_drops_the_queue_of_a_lost_partition_and_scans_a_gained_one(stage):
+def test_tracking_of_expired_keys_passes_to_the_new_owner_when_a_partition_moves(stage):
     stage.collect(1, 2)
     assert stage.owner.queued_keys == 2
     stage.move(0, to=3, by=0)
@@ -224,14 +230,14 @@ def test_collector_drops_the_queue_of_a_lost_partition_and_scans_a_gained_one(st
     assert stage.owner.tracked_keys == 2
 
 
-def test_ttl_timers_survive_replacing_the_gc_implementation(stage):
+def test_ttl_timers_survive_swapping_the_garbage_collectors_implementation(stage):
     start, timers = stage.owner.acceptor.timers.ttl_start((0, b"a")), Timers()
     stage.owner.use_rules(BulkRules(), GarbageRules(), timers)
     assert start and timers.ttl_start((0, b"a")) == start and stage.owner.acceptor.timers is timers
 
 
 @pytest.mark.parametrize("down, queued", [((), 4), ((1, 2), 20)], ids=["slow", "blocked"])
-def test_backlog_of_expired_keys_fills_the_removal_queue_only_if_their_partition_has_no_quorum(
+def test_gc_backlog_is_bounded_except_for_keys_that_are_blocked_by_a_lost_quorum(
     monkeypatch, down, queued
 ):
     """A blocked partition's keys must leave the timers, or they would hold up other partitions."""

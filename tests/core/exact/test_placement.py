@@ -23,7 +23,7 @@ A, B = b"a" * 8, b"b" * 8
         pytest.param(Slot(2, A), {1}, {0}, id="another node may have voted in between"),
     ],
 )
-def test_acceptor_stops_voting_for_a_partition_unless_it_has_owned_it_without_interruption(
+def test_acceptor_stops_voting_for_a_partition_if_ownership_may_have_passed_to_another_node(
     slot: Slot, voting: set[int], without_votes: set[int]
 ) -> None:
     settings = Settings(n=1, r=1, w=1, partitions=4)

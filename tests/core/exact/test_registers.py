@@ -60,7 +60,7 @@ def test_replacing_an_acceptor_gives_it_a_higher_id_and_leaves_the_other_ids_unc
     assert with_new_acceptor_id(acceptor_ids, 1, b"00000000") > acceptor_ids
 
 
-def test_merging_acceptor_ids_keeps_the_greater_id_for_each_replica() -> None:
+def test_merging_two_views_of_a_partitions_acceptors_keeps_the_newer_id_of_each_acceptor() -> None:
     one, other = (
         with_new_acceptor_id(ACCEPTOR_IDS, 0, b"a" * 8),
         with_new_acceptor_id(ACCEPTOR_IDS, 2, b"b" * 8),
@@ -72,7 +72,7 @@ def test_merging_acceptor_ids_keeps_the_greater_id_for_each_replica() -> None:
     assert merged_acceptor_ids(b"", both) is both
 
 
-def test_ballots_are_ordered_by_acceptor_ids_then_counter_then_proposer() -> None:
+def test_ballots_are_ordered_by_acceptor_configuration_then_counter_then_proposer() -> None:
     later = with_new_acceptor_id(ACCEPTOR_IDS, 2, b"a" * 8)
     high, low = make_ballot(ACCEPTOR_IDS, 1 << 60, OTHER), make_ballot(later, 1, ME)
     assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
@@ -197,7 +197,7 @@ def test_paxos_state_is_rolled_back_if_its_log_append_fails() -> None:
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
-def test_paxos_promise_must_be_logged_if_a_failed_write_of_its_key_may_still_be_on_disk() -> None:
+def test_paxos_promise_must_be_logged_after_a_torn_log_write_until_the_next_fsync() -> None:
     registers = Registers([{}])
     assert registers.promise((0, b"a"), b"1")
     registers.put([(0, b"b", b"1")])
@@ -221,7 +221,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
     return reply.message
 
 
-def test_acceptor_refuses_ballots_issued_before_a_peer_changed_its_acceptor_id() -> None:
+def test_acceptor_refuses_ballots_from_an_earlier_configuration_of_the_paxos_group() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))
@@ -269,14 +269,14 @@ def must_wait(registers, key):
     return not registers.reply(None, None, [(0, key)])
 
 
-def test_garbage_collecting_a_key_delays_replies_about_that_key_only():
+def test_only_requests_for_a_garbage_collected_key_wait_for_the_fsync_of_its_deletion():
     registers = Registers([{b"removed": b"tombstone"}])
     registers.remove(DELETION, WATERMARK)
     assert must_wait(registers, b"removed") and not registers.promise((0, b"removed"), b"promise")
     assert not must_wait(registers, META_KEY)
 
 
-def test_reply_with_changed_metadata_still_waits_for_fsync_after_a_key_is_garbage_collected():
+def test_read_of_unsynced_paxos_metadata_waits_for_fsync_even_if_gc_runs_in_between():
     registers = Registers([{b"removed": b"tombstone"}])
     registers.put([(0, META_KEY, b"higher reserved ballot")])
     record = registers.remove(DELETION, WATERMARK)
@@ -300,14 +300,14 @@ def test_removed_keys_and_their_gc_watermark_are_logged_in_one_record():
     assert (record.keys, record.states) == ([b"removed", META_KEY], [None, b"higher watermark"])
 
 
-def test_rollback_restores_metadata_that_one_record_changed_twice():
+def test_failed_log_append_of_two_updates_to_one_key_rolls_back_both():
     registers = Registers([{META_KEY: b"synced"}])
     registers.put([(0, META_KEY, b"new acceptor ids"), (0, META_KEY, b"higher reserved ballot")])
     registers.on_failed(cut_back=True)
     assert registers.maps == [{META_KEY: b"synced"}]
 
 
-def test_garbage_collector_learns_of_unlogged_promises_and_of_rolled_back_removals():
+def test_key_is_marked_as_changed_by_a_paxos_promise_or_by_a_rolled_back_deletion():
     registers = Registers([{b"removed": b"tombstone"}, {}])
     registers.remove(DELETION, WATERMARK)
     registers.take_changed()

@@ -52,7 +52,7 @@ def test_delayed_tombstone_removal_does_not_remove_a_later_write(stage: Stage) -
     assert stage.get(1) == b"new"
 
 
-def test_node_deletes_its_paxos_state_after_a_transfer_but_keeps_it_if_the_node_is_replaced(
+def test_former_owner_deletes_its_paxos_state_after_a_handoff_but_not_after_a_forced_removal(
     stage: Stage,
 ) -> None:
     stage.put(0, b"value")

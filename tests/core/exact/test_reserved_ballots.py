@@ -96,7 +96,7 @@ def test_new_owner_can_vote_in_paxos_even_if_a_full_disk_kept_the_old_owner_from
     assert target.owner.acceptor.votes_for(0)
 
 
-def test_new_owner_can_vote_in_paxos_even_if_an_intermediate_owner_had_a_full_disk() -> None:
+def test_partitions_new_owner_can_vote_in_paxos_even_if_the_previous_owners_disk_was_full() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)

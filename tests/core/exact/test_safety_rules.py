@@ -394,7 +394,7 @@ def violation_of(rule: str, patch: pytest.MonkeyPatch, cluster: type[Stage] = St
 
 
 @pytest.mark.parametrize("rule", SCENARIOS)
-def test_scenario_is_linearizable_unless_its_safety_rule_is_disabled(
+def test_disabling_any_one_paxos_safety_rule_causes_a_linearizability_violation(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert violation_of(rule, monkeypatch) == ""

@@ -34,7 +34,7 @@ def test_old_owner_deletes_its_paxos_state_once_the_new_owner_is_an_acceptor() -
 
 
 @pytest.mark.parametrize("source_restarts", [False, True])
-def test_node_that_replaces_a_lost_transfer_target_gets_the_sources_registers(
+def test_paxos_state_is_recovered_from_the_old_owner_if_the_new_owner_dies_during_a_transfer(
     source_restarts: bool,
 ) -> None:
     stage = committed()
@@ -58,7 +58,9 @@ def test_transfer_target_that_lost_its_disk_gets_the_registers_again() -> None:
     assert holders(stage) == [1]
 
 
-def test_node_that_replaces_a_lost_transfer_source_gets_the_targets_registers() -> None:
+def test_paxos_state_is_recovered_from_the_new_owner_if_the_old_owner_dies_after_sending_it() -> (
+    None
+):
     stage = committed()
     stage.nodes[0].stop(0)
     stage.replace(0, 2)
@@ -67,7 +69,9 @@ def test_node_that_replaces_a_lost_transfer_source_gets_the_targets_registers() 
     assert 1 not in holders(stage)
 
 
-def test_paxos_recovery_waits_for_an_offline_former_owner_that_has_the_only_copy() -> None:
+def test_recovery_waits_for_an_offline_former_owner_that_has_the_only_copy_of_the_paxos_state() -> (
+    None
+):
     stage = committed()
     stage.nodes[1].stop(0)
     stage.release()

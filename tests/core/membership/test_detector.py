@@ -52,7 +52,7 @@ def test_silent_node_is_suspected_after_the_suspect_timeout() -> None:
     assert detector.silence_of(b"stranger", 1.0).silence_s == 0.0
 
 
-def test_suspicion_of_a_silent_node_ends_at_its_second_heartbeat() -> None:
+def test_suspected_node_must_send_two_heartbeats_to_be_considered_alive_again() -> None:
     detector = watching(A)
     ticks(detector, 1, 9)
     assert not detector.on_heard(A, 0.9)

@@ -173,7 +173,7 @@ def test_lost_node_is_not_replaced_while_a_surviving_node_reports_a_problem(repo
 
 
 @pytest.mark.parametrize("report", [{"doubted": 1}, {"exact": {"without_votes": 1}}])
-def test_second_replacement_waits_until_the_first_is_complete(report):
+def test_dead_nodes_are_replaced_one_at_a_time(report):
     model = Model(9, partitions=3, w=3)
     for slot in (0, 3):
         model.lose_owner(slot)
@@ -195,7 +195,7 @@ def test_no_node_is_replaced_automatically_if_the_down_machines_could_form_a_wri
     assert not model.placement.view.removals and "only copies" in model.waiting
 
 
-def test_nodes_of_a_zone_that_is_entirely_down_are_not_replaced_even_if_one_new_machine_joins():
+def test_nodes_are_not_replaced_automatically_while_their_whole_zone_is_down():
     model = Model(8, zones=4, w=3)
     del model.machines["m4"], model.machines["m8"]
     model.add("m9")
@@ -203,7 +203,7 @@ def test_nodes_of_a_zone_that_is_entirely_down_are_not_replaced_even_if_one_new_
     assert not model.placement.view.removals and "all of zone z0" in model.waiting
 
 
-def test_new_leader_finishes_a_node_replacement_once_the_other_replicas_are_complete():
+def test_new_lead_coordinator_postpones_a_node_replacement_while_a_live_replica_lacks_data():
     model = Model(3)
     del model.machines["m3"]
     model.add("m4")
@@ -286,7 +286,7 @@ def test_drain_starts_moving_partitions_while_unrelated_transfers_are_still_runn
     assert "n1" not in model.nodes and not model.follower.journal.has_work
 
 
-def test_leader_that_reaches_only_a_minority_of_nodes_records_no_decisions():
+def test_autoscaler_makes_no_membership_changes_while_it_reaches_only_a_minority_of_nodes():
     model = Model()
     model.reports = {name: {"state": "down"} for name in ("n2", "n3")}
     del model.machines["m4"]
@@ -372,7 +372,7 @@ def test_pending_new_node_is_abandoned_if_its_machine_disappears():
     assert not model.follower.journal.has_work and model.nodes == "n1 n2 n3"
 
 
-def test_temporary_replacement_node_starts_only_on_a_machine_with_enough_memory():
+def test_dead_node_is_replaced_on_an_already_used_machine_only_if_that_machine_has_enough_memory():
     model = Model()
     del model.machines["m4"]
     model.reports = {name: {"memory": {"used": 6, "bound": 10}} for name in model.actors}
@@ -408,7 +408,7 @@ def test_machine_is_drained_while_the_replacement_of_another_node_is_postponed(i
     )
 
 
-def test_drain_moves_all_partitions_except_those_with_fewer_than_w_live_replicas():
+def test_draining_a_node_postpones_moving_the_partitions_that_lack_a_write_quorum():
     model = Model(5, w=3)
     drained, lost = (model.placement.owned(model.actors[one].node) for one in ("n1", "n5"))
     del model.machines["m5"]
@@ -419,7 +419,7 @@ def test_drain_moves_all_partitions_except_those_with_fewer_than_w_live_replicas
 
 
 @pytest.mark.parametrize("working", ["m1", "m2", "m3"])
-def test_temporary_replacement_node_that_fails_to_start_is_retried_on_another_machine(working):
+def test_rebuild_of_a_lost_nodes_data_is_retried_on_another_machine_if_it_fails_to_start(working):
     model = Model()
     del model.machines["m4"]
     model.broken = model.machines.keys() - {working}
@@ -427,7 +427,7 @@ def test_temporary_replacement_node_that_fails_to_start_is_retried_on_another_ma
     assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
 
 
-def test_at_most_three_temporary_replacement_nodes_are_tried_if_none_starts():
+def test_autoscaler_tries_at_most_three_existing_machines_to_rebuild_a_lost_nodes_data():
     model = Model(8)
     del model.machines["m8"]
     model.broken = {*model.machines}
@@ -440,7 +440,7 @@ def test_at_most_three_temporary_replacement_nodes_are_tried_if_none_starts():
 
 
 @pytest.mark.parametrize("rounds", range(1, 5))
-def test_temporary_replacement_node_is_cleaned_up_even_if_the_leader_restarts_midway(
+def test_node_added_only_to_rebuild_lost_data_is_removed_even_if_the_autoscaler_restarts(
     rounds,
 ):
     model = Model()
@@ -451,7 +451,7 @@ def test_temporary_replacement_node_is_cleaned_up_even_if_the_leader_restarts_mi
     assert model.nodes == "n1 n2 n3"
 
 
-def test_restarted_leader_finishes_adding_a_node_and_says_how_to_undo_an_abandoned_drain():
+def test_restarted_coordinator_finishes_a_pending_join_and_reports_a_node_left_half_drained():
     model = Model()
     model.add("m5")
     model.draining = {"m4"}

@@ -26,7 +26,9 @@ def view(*records: MemberRecord) -> View:
     return View().with_records(records)
 
 
-def test_revised_membership_record_keeps_its_feature_level() -> None:
+def test_member_still_advertises_the_same_features_after_its_record_version_is_incremented() -> (
+    None
+):
     published = record(A, FIRST_REVISION)
     assert (
         published_level(published) == published_level(record(A, published.revision + 1)) == LATEST
@@ -50,7 +52,7 @@ def test_feature_level_fits_the_record_format_of_older_releases() -> None:
         ({"lane": "native", "exact": {}}, Level.EXACT),
     ],
 )
-def test_feature_level_of_older_release_is_derived_from_its_status(
+def test_features_that_an_older_node_supports_are_inferred_from_the_fields_of_its_status_reply(
     status: dict[str, object], level: Level
 ) -> None:
     assert level_from_status(status) == level

@@ -192,7 +192,7 @@ def test_malformed_membership_record_is_refused(bad: Any) -> None:
         ([], [], None),
     ],
 )
-def test_malformed_replica_transfer_request_or_removal_is_refused(
+def test_membership_view_with_a_malformed_entry_is_refused(
     slots: Any, transfer_requests: Any, removals: Any
 ) -> None:
     with pytest.raises((ValueError, TypeError)):

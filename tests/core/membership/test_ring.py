@@ -103,7 +103,7 @@ A, B, C, D = (Member(bytes([i]) * 8, f"n{i}") for i in (1, 2, 3, 4))
 SMALL = Ring(3, 2, (A, B, C), (A.node, B.node, B.node, C.node, A.node, B.node))
 
 
-def test_owners_of_a_partition_are_read_from_the_flat_list_of_replica_owners() -> None:
+def test_ring_returns_the_owners_of_each_partition_in_order() -> None:
     assert [SMALL.owners(p) for p in range(3)] == [
         (A.node, B.node),
         (B.node, C.node),
@@ -253,7 +253,7 @@ def test_load_is_balanced_better_than_in_figure_8_of_the_paper() -> None:
 
 
 @pytest.mark.parametrize("size", [5, 10, 30])
-def test_the_partitions_of_a_dead_node_find_different_fallback_replicas(size: int) -> None:
+def test_partitions_of_a_dead_node_are_spread_over_several_fallback_nodes(size: int) -> None:
     ring = claim([member(n) for n in range(size)])
     for dead in ring.members:
         mine = [p for p in range(256) if dead.node in ring.owners(p)]
@@ -457,7 +457,9 @@ except ImportError as error:
 """
 
 
-def test_import_fails_if_blake2b_accepts_no_digest_size() -> None:
+def test_importing_the_package_fails_clearly_if_fips_mode_forbids_setting_blake2b_digest_size() -> (
+    None
+):
     """On some systems in FIPS mode, BLAKE2b does not accept a digest size."""
     done = subprocess.run([sys.executable, "-c", FIPS], capture_output=True, text=True, check=True)
     assert "does not allow" in done.stdout and "use another build of Python" in done.stdout

@@ -217,7 +217,9 @@ def test_transfer_request_for_a_nonexistent_replica_is_ignored() -> None:
     )
 
 
-def test_transfer_request_records_the_current_ownership_version_of_the_replica() -> None:
+def test_transfer_request_records_the_generation_number_of_the_ring_entry_that_it_will_change() -> (
+    None
+):
     slot = slot_of(A)
     found = knowing(merge_views(joined(), View(slots={slot: Slot(4, B)})))
     view = found.with_transfer_requests([(slot, E)], b"stamp")

@@ -131,7 +131,7 @@ def test_second_range_request_does_not_restart_the_build_of_the_sorted_key_index
 
 @pytest.mark.parametrize("kind", [dict, new_map])
 @pytest.mark.parametrize("prefix", [b"", b"0", b"01", b"x"])
-def test_first_range_request_yields_to_others_while_keys_are_sorted(
+def test_node_builds_its_sorted_key_index_in_small_steps_when_the_first_range_query_arrives(
     monkeypatch: pytest.MonkeyPatch, kind: Any, prefix: bytes
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -147,7 +147,7 @@ def test_first_range_request_yields_to_others_while_keys_are_sorted(
     assert answers(ask(at, Range(prefix, b"500", 9))) == [second]
 
 
-def test_range_query_reflects_writes_made_while_it_was_waiting(
+def test_range_query_includes_writes_made_while_it_waited_for_the_key_index_to_be_built(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The page also lists the partitions that are doubted at that time."""
@@ -163,7 +163,7 @@ def test_range_query_reflects_writes_made_while_it_was_waiting(
     assert page.doubted == [0]
 
 
-def test_throttled_key_indexing_does_not_resume_before_its_pause_ends(
+def test_throttled_index_build_for_a_prefix_query_ignores_early_wakeups(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)

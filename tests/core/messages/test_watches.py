@@ -176,7 +176,7 @@ def test_retries_are_rate_limited_if_reads_of_many_watched_keys_fail(monkeypatch
     assert 20 * 50 <= sum(now > 40 for now in reads) <= 20 * 200
 
 
-def test_cancelling_a_wait_frees_the_state_of_its_key_even_if_no_long_poll_is_answered():
+def test_cancelled_key_watches_leak_no_memory_even_if_the_server_sends_no_notifications():
     waits, _ = watching(b"kept")
     for number in range(5000):
         key = b"%d" % number

@@ -101,7 +101,7 @@ def test_live_keys_are_counted_exactly_without_a_scan_if_none_has_a_ttl(
 
 
 @pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
-def test_c_code_that_counts_dead_keys_tolerates_truncated_records() -> None:
+def test_c_code_that_counts_deleted_and_expired_keys_tolerates_truncated_records() -> None:
     whole = with_replaced(state(one("a", expiry_ms=NOW), one("b", size=9)), [b"a" * 16])
     table: Any = _filled({b"%d" % size: whole[:size] for size in range(len(whole))})
     assert table.count_dead(NOW, 1)[0] == len(whole)

@@ -326,7 +326,7 @@ def test_appended_write_survives_the_failure_of_the_next_append() -> None:
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
 
 
-def test_node_is_read_only_after_a_failed_log_append_until_it_gets_a_new_writer_id() -> None:
+def test_node_is_read_only_after_a_failed_log_append_until_it_starts_a_new_incarnation() -> None:
     at = node()
     ask(at, mint(b"k", b"v"))
     at.on_append_failed()
@@ -417,7 +417,7 @@ def copy_of(at: Node, after: bytes = b"") -> list[Any]:
     return ask(at, Copy(OWNED, after), 0)
 
 
-def test_reply_to_a_partition_copy_request_waits_until_its_keys_are_logged() -> None:
+def test_node_sends_a_copy_of_a_partition_only_after_the_keys_in_it_are_logged() -> None:
     at = node()
     (record,) = ask(at, merge_of(b"k", HELD))
     assert copy_of(at) == []
@@ -462,7 +462,9 @@ def test_copy_of_a_partition_that_may_have_lost_data_is_flagged_incomplete() -> 
     assert not answers(copy_of(at))[0].complete
 
 
-def test_reply_to_an_unrelated_merge_does_not_confirm_a_hinted_handoff() -> None:
+def test_hint_is_cleared_only_by_the_ack_of_its_handoff_and_not_of_another_write_to_the_key() -> (
+    None
+):
     """A ring change or the end of a transfer can leave an unrelated merge in flight."""
     at = node("memory")
     ask(at, merge_of(b"k", HELD, hint_for=B, partition=FOREIGN))

@@ -26,7 +26,7 @@ def test_time_until_capacity_runs_out_is_predicted_from_the_last_day_only() -> N
     assert trend.time_left_s(3 * DAY_S, used, used + 1440) == pytest.approx(DAY_S, rel=0.01)
 
 
-def test_sudden_growth_after_a_quiet_day_is_not_averaged_away() -> None:
+def test_forecast_of_resource_exhaustion_follows_a_sudden_rise_in_usage_after_a_flat_day() -> None:
     trend = Trend()
     for minute in range(1440):
         trend.on_sample(minute * SAMPLE_INTERVAL_S, max(0, minute - 1430))

@@ -68,7 +68,7 @@ def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
     return answered(at, second)
 
 
-def test_tombstone_is_removed_at_all_owners_after_two_confirmations() -> None:
+def test_tombstone_is_removed_after_all_replicas_have_twice_confirmed_that_they_store_it() -> None:
     at = node(k=TOMBSTONE)
     out = reaped(at)
     reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
@@ -99,7 +99,7 @@ def test_only_the_first_owner_of_a_partition_starts_tombstone_removal() -> None:
 
 
 @pytest.mark.parametrize("away", [B, D], ids=["an owner", "any member"])
-def test_tombstone_is_not_garbage_collected_while_any_member_is_away(away: bytes) -> None:
+def test_tombstone_is_not_garbage_collected_while_any_member_is_unreachable(away: bytes) -> None:
     at = node(k=TOMBSTONE)
     assert at.on_tick(0, LATE, frozenset({away})) == []
     first = questions(at.on_tick(1, LATE, NOBODY))
@@ -124,7 +124,7 @@ def test_tombstone_is_kept_if_any_node_refuses_its_removal_or_does_not_answer(
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
-def test_tombstone_is_kept_if_peers_refuse_its_removal_in_the_second_round() -> None:
+def test_tombstone_is_kept_if_peers_report_a_different_state_just_before_its_removal() -> None:
     at = node(k=TOMBSTONE)
     answered(at, questions(at.on_tick(0, LATE, NOBODY)))
     at.on_tick(0, LATE, NOBODY)
@@ -156,7 +156,7 @@ def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
     return reply.same
 
 
-def test_owner_agrees_to_remove_only_the_tombstone_that_it_holds() -> None:
+def test_replica_agrees_to_purge_a_tombstone_only_if_its_own_copy_is_identical() -> None:
     at = node(B, k=TOMBSTONE)
     assert confirm(at, TOMBSTONE) == [True]
     assert confirm(at, state(GONE, also_seen=[dot("b", 1)])) == [False]
@@ -322,7 +322,7 @@ def test_scan_for_tombstones_covers_all_keys_within_a_tenth_of_the_grace_period(
         assert needed in ticks
 
 
-def test_node_does_not_reuse_its_old_vector_clock_ids_after_the_newest_is_pruned() -> None:
+def test_node_does_not_reuse_a_vector_clock_id_that_was_pruned_from_the_key() -> None:
     """A backup restores key epoch 1, and 2 is removed from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
     held = state(live, also_seen=[dot("a", 1, key_epoch=1), dot("a", 1, key_epoch=2)])

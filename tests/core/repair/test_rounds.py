@@ -118,7 +118,7 @@ def test_requested_repair_starts_at_once_with_reachable_owners() -> None:
     assert (of.demanded, of.failed) == (0, 2)
 
 
-def test_on_demand_repair_counts_as_urgent_until_all_its_merkle_comparisons_have_ended() -> None:
+def test_on_demand_repair_runs_without_pauses_until_all_its_merkle_comparisons_have_ended() -> None:
     of = rounds()
     assert not of.is_urgent
     of.on_demand([3], NOBODY)

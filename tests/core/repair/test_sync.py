@@ -293,7 +293,7 @@ def test_merkle_comparison_is_retried_at_the_next_tick_if_the_peers_tree_is_not_
     assert world.held(A) == {b"k": OLD}
 
 
-def test_anti_entropy_round_stays_unfinished_while_a_peers_replica_may_be_incomplete() -> None:
+def test_anti_entropy_round_stays_unfinished_while_a_peer_reports_possible_data_loss() -> None:
     world = pair({b"k": OLD}, {b"l": OLD})
     world.nodes[B].replica.doubted = frozenset({0})
     world.tick(A)

@@ -169,7 +169,7 @@ def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     assert not at.target.promised
 
 
-def test_transfer_is_cancelled_if_its_source_is_removed_and_its_target_inherits_the_partition() -> (
+def test_transfer_is_cancelled_if_the_source_node_is_removed_and_replaced_by_the_target_node() -> (
     None
 ):
     taker = target(requested())

@@ -350,7 +350,7 @@ def many(count: int, held: int = 3) -> World:
     )
 
 
-def test_finished_transfers_are_published_in_batches_of_bounded_size() -> None:
+def test_finished_transfers_are_applied_to_the_ring_in_batches_of_bounded_size() -> None:
     at = many(2 * MAX_BATCH_SLOTS + 1)
     at.run()
     assert [len(slots) for _, slots in at.published] == [MAX_BATCH_SLOTS, MAX_BATCH_SLOTS, 1]
@@ -407,7 +407,9 @@ def test_transfer_completes_even_if_the_target_has_timed_out_its_session() -> No
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_slow_transfer_delays_the_publication_of_a_finished_one_only_for_a_bounded_time() -> None:
+def test_ring_update_for_a_finished_transfer_waits_only_a_bounded_time_for_a_slower_transfer() -> (
+    None
+):
     """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
@@ -551,7 +553,9 @@ def test_late_transfer_confirmation_is_ignored_once_the_source_accepts_writes_ag
 
 
 @pytest.mark.parametrize("kind", [Offer, Compare, Merge, CommitTransfer])
-def test_lost_transfer_request_unblocks_writes_and_is_retried_later(kind: type[Any]) -> None:
+def test_partition_transfer_that_loses_a_message_keeps_the_source_writable_and_is_retried(
+    kind: type[Any],
+) -> None:
     at = world()
     at.lost = (kind,)
     at.run(RETRY_MS // 100)
@@ -689,7 +693,7 @@ def test_transfer_starts_over_if_its_target_changes() -> None:
     assert {node for node, _ in at.sent} == {C}
 
 
-def test_transfer_cannot_be_redirected_once_its_new_owner_is_being_published() -> None:
+def test_transfer_cannot_change_its_target_once_the_ring_update_has_begun() -> None:
     at = world()
     node = at.nodes[A]
     at.slow = {A}

@@ -124,7 +124,9 @@ def test_target_acknowledges_a_transfer_commit_only_after_it_has_fsynced_the_key
     assert node.on_synced(record.position) == [SendReply(CLIENT, TransferCommitted())]
 
 
-def test_target_refuses_to_commit_a_transfer_if_it_has_meanwhile_become_an_owner() -> None:
+def test_target_refuses_to_commit_a_transfer_if_it_now_owns_another_replica_of_that_partition() -> (
+    None
+):
     at = World(SHARED, {})
     token = offered(at, C, SECOND)
     at.learn(C, View(slots={0: Slot(1, C)}))
@@ -259,7 +261,7 @@ def test_source_sends_transferred_keys_to_the_replacement_of_a_lost_target() -> 
     assert at.held(C) == keys(3) and at.held(A) == {}
 
 
-def test_node_that_is_receiving_a_partition_does_not_delete_its_keys_after_hinted_handoff() -> None:
+def test_node_keeps_the_data_of_delivered_hints_if_it_is_about_to_own_their_partition() -> None:
     """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):

@@ -92,7 +92,9 @@ def test_node_takes_a_fresh_vector_clock_id_if_a_put_context_shows_that_its_id_i
     assert dots.next_dot(KEY, after.state).counter == 1
 
 
-def test_merge_of_versions_from_other_nodes_keeps_the_local_writer_id() -> None:
+def test_node_keeps_incrementing_the_same_vector_clock_entry_after_merging_a_remote_version() -> (
+    None
+):
     dots = allocator_of_a()
     held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
     merged = merge(held, state(version(dot("b", 1), b"w")))

@@ -135,7 +135,7 @@ def test_merkle_tree_rehashes_only_the_buckets_with_changed_keys(
     assert {bucket_of(key) for key in hashed} == {bucket_of(b"5")}
 
 
-def test_all_buckets_of_a_new_merkle_tree_are_stale() -> None:
+def test_all_buckets_of_a_new_merkle_tree_are_marked_as_needing_to_be_hashed() -> None:
     assert sum(MerkleTree().take_stale()) == BUCKETS
 
 

@@ -110,7 +110,9 @@ def test_read_waits_only_until_the_data_it_shows_is_logged() -> None:
     assert isinstance(reply, Reply) and reply.after == 2
 
 
-def test_durable_merge_waits_for_the_log_even_if_nothing_changes() -> None:
+def test_replica_write_that_requests_durability_waits_for_the_log_even_if_it_changes_nothing() -> (
+    None
+):
     node = replica()
     held = put(node, b"k", b"v")
     (reply,) = node.on_merge("peer", merge_of(b"k", held, durable=True))
@@ -407,7 +409,7 @@ def test_hinted_copy_that_changes_during_delivery_is_sent_again() -> None:
     assert node.on_tick(NOW, frozenset()) == [Send(B, merge_of(b"k", newer, b"", FOREIGN, True))]
 
 
-def test_owner_keeps_its_own_copy_after_delivering_a_hint() -> None:
+def test_node_keeps_a_key_after_hinted_handoff_if_it_is_itself_a_replica_of_that_key() -> None:
     node = replica()
     held = put(node, b"k", b"v", hint_for=B, partition=OWNED)
     node.on_tick(NOW, frozenset())

@@ -77,7 +77,7 @@ def test_merged_page_ends_at_the_lowest_last_key_among_owners_that_have_more_pag
     assert asks == [RequestPage(node, b"c", b"e") for node in OWNERS]
 
 
-def test_listing_is_empty_if_majority_does_not_support_linearizable_keys() -> None:
+def test_no_linearizable_keys_are_listed_if_most_replicas_are_too_old_to_support_them() -> None:
     old = Unsupported()
     assert ExactListing(OWNERS, b"e").on_pages({A: old, B: old, C: page(b"k")}) == []
     (listed,) = ExactListing(OWNERS, b"e").on_pages({A: old, B: page(b"k"), C: page(b"k")})

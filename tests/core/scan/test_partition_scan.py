@@ -107,7 +107,9 @@ def test_scan_reports_a_node_as_missing_if_any_of_its_replies_is_flagged_incompl
 
 
 @pytest.mark.parametrize("stand_ins", [[], [b"s"]])
-def test_scan_that_no_node_answers_lists_every_node_as_not_scanned(stand_ins: list[bytes]) -> None:
+def test_scan_reports_every_node_as_not_scanned_if_none_of_them_answers(
+    stand_ins: list[bytes],
+) -> None:
     assert scan(stand_ins, [b"a"], lambda ask: None) == (
         {},
         ScanDone(frozenset({b"a", *stand_ins})),

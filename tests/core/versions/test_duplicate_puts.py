@@ -65,7 +65,7 @@ def read(held: bytes) -> dict[Dot, bytes]:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_overwriting_the_second_version_of_a_put_applied_twice_also_hides_the_first(
+def test_overwritten_value_does_not_reappear_when_a_duplicate_of_its_put_is_merged_in(
     order: tuple[int, ...],
 ) -> None:
     """This holds in any merge order, as when a node brings the first mint back after an outage."""
@@ -88,7 +88,9 @@ def test_overwriting_the_first_version_of_a_put_applied_twice_also_hides_the_sec
     assert read(merge(both, replaced_by(FIRST))) == {dot("c", 1): b"new"}
 
 
-def test_one_value_survives_if_a_retried_put_and_a_later_put_overwrite_each_other() -> None:
+def test_merge_keeps_a_value_even_if_a_retry_makes_two_puts_appear_to_supersede_each_other() -> (
+    None
+):
     """A replaced put is minted again at another node, where it replaces its own successor."""
     between = state(version(dot("a", 2), b"between"), also_seen=[dot("a", 1)])
     again = state(version(dot("b", 1), b"old", STORED), also_seen=[dot("a", 1), dot("a", 2)])
@@ -116,7 +118,9 @@ def test_deleted_value_stays_hidden_when_a_duplicate_of_its_put_arrives() -> Non
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 
 
-def test_vector_clock_forgets_the_oldest_put_ids_unless_their_values_are_still_stored() -> None:
+def test_put_deduplication_forgets_the_oldest_put_ids_unless_their_values_are_still_stored() -> (
+    None
+):
     held = SECOND
     for number in range(MAX_IDLE_MARKS + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
@@ -223,7 +227,7 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
     assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
 
 
-def test_duplicate_of_a_put_stays_visible_if_it_overwrote_a_later_put() -> None:
+def test_late_duplicate_of_a_put_is_kept_if_discarding_it_would_also_lose_a_newer_write() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
@@ -235,7 +239,7 @@ def test_duplicate_of_a_put_stays_visible_if_it_overwrote_a_later_put() -> None:
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
 
-def test_state_left_by_discarding_a_duplicate_put_is_logged_and_then_replicated_once() -> None:
+def test_replica_persists_the_removal_of_a_duplicate_version_before_telling_its_peers() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))
@@ -249,6 +253,8 @@ def test_state_left_by_discarding_a_duplicate_put_is_logged_and_then_replicated_
     assert node.corrections(owners, frozenset()) == [], "it is sent only once"
 
 
-def test_put_with_the_context_of_a_retried_put_replaces_both_of_its_versions() -> None:
+def test_context_returned_by_a_retried_put_also_supersedes_the_version_from_its_first_attempt() -> (
+    None
+):
     assert Minted([SECOND], []).clocks == [clock_of(SECOND)]
     assert read(merge(FIRST, replaced_by(SECOND))) == {dot("c", 1): b"new"}

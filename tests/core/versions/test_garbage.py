@@ -52,7 +52,7 @@ def test_is_plain_value_is_false_for_tombstones_ttls_siblings_and_multiple_write
     assert not is_plain_value(state(VALUE, VALUE._replace(dot=dot("b", 1))))
 
 
-def test_idle_writers_returns_the_vector_clock_entries_that_have_no_stored_version() -> None:
+def test_vector_clock_entries_of_writers_with_no_stored_version_are_pruning_candidates() -> None:
     held = state(VALUE, also_seen=[dot("b", 1), dot("c", 4)])
     assert idle_writers(decode(held)) == (writer("b"), writer("c"))
     assert idle_writers(decode(state(VALUE))) == ()

@@ -180,7 +180,7 @@ def test_list_of_replaced_versions_has_every_version_that_a_merge_dropped(histor
         assert _ids(replaced(a, None)) == set(_put_ids(a).items())
 
 
-def test_list_of_replaced_versions_gives_the_put_id_and_version_id_of_each(
+def test_diff_of_a_key_before_and_after_a_write_gives_the_ids_of_the_overwritten_versions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     old = state(version(dot("a", 1), b"v1"))
@@ -194,7 +194,7 @@ def test_list_of_replaced_versions_gives_the_put_id_and_version_id_of_each(
     assert replaced(old, other) == replaced(old, None)
 
 
-def test_no_version_is_listed_as_replaced_if_only_the_clock_advances() -> None:
+def test_diff_of_a_key_finds_no_overwritten_version_if_only_its_vector_clock_advanced() -> None:
     both = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2)])
     after = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2), dot("a", 3)])
     assert replaced(both, after) == []

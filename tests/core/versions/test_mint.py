@@ -200,7 +200,7 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
-def test_lookup_of_a_nodes_latest_version_id_prefers_its_newest_writer_id() -> None:
+def test_lookup_of_a_nodes_latest_write_in_a_vector_clock_ranks_epoch_above_counter() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
         version(dot("a", 1, key_epoch=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]
@@ -255,7 +255,7 @@ def test_merging_only_the_deltas_of_all_puts_gives_the_same_result_as_merging_fu
 
 @pytest.mark.extended
 @given(histories)
-def test_latest_version_id_from_each_run_of_a_node_can_be_looked_up_in_a_keys_clock(
+def test_vector_clock_lookup_finds_the_last_write_by_each_incarnation_of_a_node(
     history: History,
 ) -> None:
     for held, _ in history.states[-4:]:

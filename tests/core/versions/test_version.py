@@ -52,7 +52,9 @@ def test_key_with_one_version_is_encoded_as_a_fixed_header_followed_by_the_value
     assert siblings(SIMPLE) == 1 and siblings(SIBLINGS) == 2
 
 
-def test_is_simple_is_false_if_the_vector_clock_is_ahead_of_the_only_version() -> None:
+def test_single_version_fast_path_is_not_used_if_the_vector_clock_is_ahead_of_that_version() -> (
+    None
+):
     assert not is_simple(state(version(dot("a", 1), b"x"), also_seen=[dot("a", 2)]))
 
 
@@ -165,7 +167,7 @@ def test_strict_decoder_refuses_bytes_that_the_encoder_would_never_produce(data:
         decode_strict(data)
 
 
-def test_clock_decoder_refuses_a_state_that_contains_versions() -> None:
+def test_vector_clock_decoder_refuses_input_that_also_contains_values() -> None:
     with pytest.raises(MalformedStateError):
         decode_clock(SIMPLE)
     assert decode_clock(clock_of(SIMPLE)) == clock({A: 2})
@@ -230,7 +232,7 @@ def test_is_canonical_accepts_a_randomly_corrupted_state_exactly_if_decode_stric
         assert is_canonical(held) and is_canonical(bytes(changed)) == _is_taken(bytes(changed))
 
 
-def test_is_canonical_agrees_with_decode_strict_on_corrupted_single_version_states() -> None:
+def test_quick_validity_check_agrees_with_the_strict_decoder_on_corrupted_records() -> None:
     for kind in (Kind.TOMBSTONE, Kind.PURGED):
         assert not is_canonical(SIMPLE[:63] + bytes([kind]) + SIMPLE[64:])
     for at in range(PAYLOAD_AT):

@@ -161,7 +161,7 @@ def test_simulation_fails_if_any_crdt_safeguard_is_disabled(guard, first_seed):
     guard.check(first_seed)
 
 
-def test_disabling_the_safeguard_against_duplicate_puts_is_harmless_if_no_put_is_duplicated(
+def test_injected_bug_in_handling_duplicate_puts_raises_no_alarm_in_a_run_without_duplicates(
     monkeypatch,
 ):
     entries_are_named_by_their_own_put(monkeypatch)

@@ -45,13 +45,13 @@ def test_history_checkers_flag_wrong_results_of_two_first_seen_calls_on_one_key(
     assert [one.checker for one in check_first_seen(batches, [], damaged) if not one.ok] == wrong
 
 
-def test_history_checker_allows_a_failed_first_seen_call_only_if_data_was_damaged():
+def test_history_checker_allows_a_failed_deduplication_call_only_if_data_was_damaged():
     batches = [Batch("a", [7], 1), Batch("b", [7], 3, 4, [[False]])]
     assert all(one.ok for one in check_first_seen(batches, [], True))
     assert not all(one.ok for one in check_first_seen(batches, [], False))
 
 
-def test_simulator_detects_a_false_corruption_error_from_first_seen(monkeypatch):
+def test_simulator_fails_a_run_in_which_deduplication_reports_intact_data_as_corrupt(monkeypatch):
     async def refuse(*_, **__):
         raise BadRequestError(DAMAGED.text)
 

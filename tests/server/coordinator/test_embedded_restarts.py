@@ -74,7 +74,9 @@ def test_client_reconnects_after_a_cluster_restart_even_if_discovery_returned_no
     run(scenario())
 
 
-def test_client_keeps_an_embedded_coordinator_that_reconnects_before_rediscovery_finishes(tmp_path):
+def test_embedded_coordinator_is_not_restarted_if_nodes_come_back_at_the_same_addresses(
+    tmp_path,
+):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, _, place, results):
             first = place._server
@@ -88,7 +90,9 @@ def test_client_keeps_an_embedded_coordinator_that_reconnects_before_rediscovery
     run(scenario())
 
 
-def test_client_switches_to_rediscovered_node_addresses_even_if_not_yet_connected_to_them(tmp_path):
+def test_client_reaches_nodes_restarted_on_new_ports_even_if_its_first_reconnect_drops(
+    tmp_path,
+):
     async def scenario():
         async with looking_up(tmp_path) as (cluster, client, place, results):
             await start_at_new_ports(cluster, place._server.view)

@@ -180,7 +180,9 @@ def test_log_is_compacted_before_repeated_overwrites_fill_a_small_disk(
 
 
 @pytest.mark.extended
-def test_deleting_exact_keys_makes_room_on_a_disk_that_they_have_filled(tmp_path, monkeypatch):
+def test_deleting_linearizable_keys_makes_room_on_a_disk_that_they_have_filled(
+    tmp_path, monkeypatch
+):
     """New keys are refused while a snapshot still fits. Otherwise the log could never shrink."""
     room = small_disk(tmp_path, monkeypatch)
 
@@ -204,7 +206,7 @@ def test_deleting_exact_keys_makes_room_on_a_disk_that_they_have_filled(tmp_path
 @pytest.mark.extended
 @pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
 @pytest.mark.parametrize("overwrites_exact", [True, False])
-def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_exact_keys(
+def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_linearizable_keys(
     tmp_path, monkeypatch, overwrites_exact, pause_s
 ):
     room = small_disk(tmp_path, monkeypatch, pause_s)
@@ -222,7 +224,7 @@ def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_exact_k
     run(scenario())
 
 
-def test_log_of_exact_keys_that_a_crash_left_after_a_snapshot_is_deleted_on_a_full_disk(
+def test_node_restarted_on_a_full_disk_frees_space_by_deleting_its_obsolete_paxos_log(
     tmp_path, monkeypatch
 ):
     room = small_disk(tmp_path, monkeypatch)
@@ -248,7 +250,7 @@ def test_log_of_exact_keys_that_a_crash_left_after_a_snapshot_is_deleted_on_a_fu
     run(scenario())
 
 
-def test_stopping_node_can_check_its_disk_after_the_log_of_exact_keys_has_closed(tmp_path):
+def test_free_space_check_during_shutdown_does_not_fail_on_the_closed_paxos_log(tmp_path):
     """The last appends of ordinary keys may end later, and each can trigger a check."""
 
     async def scenario() -> None:

@@ -63,7 +63,9 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
-def test_node_restart_extends_a_lease_but_not_the_ttl_of_a_redis_key(tmp_path: Path, event) -> None:
+def test_redis_key_expires_on_time_and_a_lease_never_early_across_node_restarts(
+    tmp_path: Path, event
+) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()

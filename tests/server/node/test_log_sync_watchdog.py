@@ -73,7 +73,7 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def test_watchdog_ignores_termination_signals_and_marks_a_killed_nodes_log_as_complete(
+def test_watchdog_ignores_termination_signals_and_fsyncs_the_log_once_its_node_is_killed(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)
@@ -90,7 +90,7 @@ def test_watchdog_ignores_termination_signals_and_marks_a_killed_nodes_log_as_co
     disk.close()
 
 
-def test_watchdog_records_the_log_as_complete_even_if_the_nodes_children_are_killed(
+def test_watchdog_process_outlives_its_node_and_fsyncs_the_nodes_log(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)
@@ -115,7 +115,7 @@ def test_log_sync_watchdog_exits_and_records_nothing_if_the_node_closes_its_log_
     assert not (tmp_path / "n" / ENDED).exists()
 
 
-def test_watchdog_leaves_directory_alone_if_a_new_node_has_locked_it(
+def test_watchdog_does_not_mark_a_dead_nodes_log_as_durable_if_a_new_node_has_locked_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subject, "LOCK_S", 0.1)

@@ -308,7 +308,7 @@ def test_register_store_on_a_full_disk_writes_once_there_is_space(
     run(scenario())
 
 
-def test_register_store_opens_without_disk_space_for_its_folder(
+def test_paxos_store_opens_even_if_the_disk_is_too_full_to_create_its_directory(
     home: Home, disk: type[Watched]
 ) -> None:
     """After an upgrade on a full disk, writes fail until there is space and then succeed."""
@@ -373,7 +373,7 @@ def test_paxos_store_refuses_a_value_that_log_replay_would_misread_as_a_partial_
 # ---- whether the node has voted
 
 
-def test_paxos_store_counts_as_new_across_restarts_until_the_node_starts_voting(
+def test_paxos_store_remembers_across_restarts_whether_the_node_has_started_voting(
     home: Home,
 ) -> None:
     async def scenario() -> None:
@@ -665,7 +665,7 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
     run(scenario())
 
 
-def test_node_closed_before_its_first_paxos_vote_is_not_marked_on_disk_as_a_voter(
+def test_node_shuts_down_without_errors_while_a_paxos_metadata_write_is_pending(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The write of the VOTED file waits for the view file, and the node closes meanwhile."""

@@ -355,7 +355,7 @@ def test_checker_lets_a_read_miss_a_write_only_if_it_was_lost_before_the_read(
     assert ("reads_see_writes" in complaints(changed)) is is_due
 
 
-def test_checker_reports_a_read_that_misses_a_write_which_only_one_replica_lost(
+def test_checker_does_not_excuse_a_stale_quorum_read_just_because_one_replica_lost_data(
     sound: History,
 ) -> None:
     """A read may miss a write that one owner lost only if the write used a lowered W."""

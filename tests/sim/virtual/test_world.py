@@ -159,7 +159,7 @@ def test_overlapping_appends_to_one_file_are_reported(is_concurrent: bool) -> No
     assert bool(world.problems) == is_concurrent
 
 
-def test_thread_that_kills_its_own_process_continues_after_the_other_threads_are_unwound() -> None:
+def test_killing_a_simulated_process_from_one_of_its_threads_lets_that_thread_finish() -> None:
     """A node's log thread does this after a failed fsync, and then schedules the restart."""
     world, events = World(1), list[str]()
     process = world.process("n1", "n1")

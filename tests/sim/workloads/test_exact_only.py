@@ -25,7 +25,7 @@ needs_c = pytest.mark.skipif(native.module() is None, reason="the fast path is n
 
 @needs_c
 @pytest.mark.timeout(0)
-def test_exact_keys_stay_linearizable_on_the_c_path_under_random_faults(seeds: range) -> None:
+def test_paxos_in_the_c_extension_stays_linearizable_under_random_faults(seeds: range) -> None:
     soaked = soak(seeds, workloads=["exact"])
     counts = soaked.exact
     assert soaked.ok, soaked.report()
@@ -34,7 +34,7 @@ def test_exact_keys_stay_linearizable_on_the_c_path_under_random_faults(seeds: r
     assert counts.undecided <= len(seeds) // 1000
 
 
-def test_random_simulation_plans_cover_the_expected_faults_and_the_previous_feature_level() -> None:
+def test_random_simulations_cover_each_expected_fault_and_the_previous_protocol_version() -> None:
     rng = Random(0)
     plans = [draw_exact_plan(rng) for _ in range(1000)]
     kinds = {fault.kind for plan in plans for fault in draw_exact_faults(plan, rng)}

@@ -177,7 +177,7 @@ def test_node_on_a_machine_that_ray_drains_is_removed_without_a_replacement():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_lost_node_is_replaced_only_once_even_if_leading_coordinators_stall(seed):
+def test_lost_node_is_replaced_only_once_even_if_the_coordinator_replacing_it_stalls(seed):
     with started(seed) as run:
         run.ray.stall_share = 0.5
         run.ray.split(["m4"])

@@ -81,7 +81,9 @@ def test_cut_connection_passes_nothing_until_healed(echoes: list[Echo]) -> None:
             assert echoed(again, b"4") == b"4"
 
 
-def test_all_connections_of_a_process_are_reset(echoes: list[Echo]) -> None:
+def test_injected_tcp_reset_hits_every_connection_of_the_target_process_and_no_others(
+    echoes: list[Echo],
+) -> None:
     victim, other = echoes
     with victim.connect() as first, victim.connect() as second, other.connect() as spared:
         assert [echoed(one, b"1") for one in (first, second, spared)] == [b"1"] * 3

@@ -103,7 +103,9 @@ def test_settings_change_that_weakens_a_guarantee_needs_force(fake):
     assert change(True, r=1).changes == {"r": (2, 1)}
 
 
-def test_restarting_the_cluster_keeps_changed_settings_and_refuses_to_weaken_them(fake):
+def test_cluster_restart_keeps_changed_settings_and_refuses_to_lower_durability_or_size_limits(
+    fake,
+):
     change(durability="synced", limits={"key_bytes": 2000})
     for old in ({"durability": "written"}, {"limits": {"key_bytes": 1024}}, {"w": 3}):
         with pytest.raises(SettingsError):

@@ -173,14 +173,16 @@ def test_members_with_the_same_version_but_another_feature_level_are_restarted(
     assert fake.done == ["n2", "c1"] == list(upgrade.turns)
 
 
-def test_upgrade_refuses_an_installed_build_of_the_wrong_feature_level(fake: FakeCluster) -> None:
+def test_upgrade_is_refused_if_a_members_installed_package_lacks_the_target_protocol_version(
+    fake: FakeCluster,
+) -> None:
     fake.found["n2"] = replace(fake.found["n2"], installed_level=5)
     with pytest.raises(BadRequestError, match=rf"found {VERSION} \(level 5\) instead of level \d"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == []
 
 
-def test_upgrade_stops_at_a_member_that_returns_with_another_feature_level(
+def test_upgrade_stops_if_a_restarted_member_does_not_run_the_target_protocol_version(
     fake: FakeCluster,
 ) -> None:
     fake.found["n1"] = replace(fake.found["n1"], installed_level=5)  # installed after the check
@@ -330,7 +332,7 @@ def test_upgrade_leaves_tls_settings_unchanged_unless_the_encrypt_option_is_give
     assert encryptions(fake) == {"", "/tls"}
 
 
-def test_upgrade_to_unusable_encryption_restarts_no_member(
+def test_upgrade_restarts_no_member_if_the_requested_tls_setting_is_invalid_or_unsupported(
     fake: FakeCluster, kept: list[str]
 ) -> None:
     with pytest.raises(SettingsError, match=r"^the certificate has expired$"):

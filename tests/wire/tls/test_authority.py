@@ -72,7 +72,7 @@ def test_server_that_hangs_up_as_tls_begins_is_refused(on_net: Any, named: Path)
                 await connect("127.0.0.1", port, CLIENT_S)
 
 
-def test_changed_authority_file_is_used_by_running_clients(
+def test_running_client_picks_up_a_certificate_added_to_its_ca_file(
     on_net: Any,
     tmp_path: Path,
     named: Path,

@@ -110,7 +110,7 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
         assert not listener.strangers and listener.counts["refused"] == 1
 
 
-def test_connect_reports_a_silent_server_as_busy_only_if_the_timeout_was_extended(
+def test_handshake_timeout_raises_busy_whereas_connect_timeout_raises_unreachable(
     on_net: Any,
 ) -> None:
     @on_net
