@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from dynamo_ray.core.versions.deltas import is_delta
+from dynamo_ray.core.versions.deltas import has_delta
 from dynamo_ray.native import module
 from dynamo_ray.storage.checksummed import replace_file
 from dynamo_ray.storage.codec import Columns, Records, encode_columns, slice_rows
@@ -159,7 +159,7 @@ class Log:
         columns = Columns(
             list(records.partitions), list(records.keys), list(records.states), list(records.hints)
         )
-        kind = DELTAS if any(map(is_delta, columns.states)) else BATCH
+        kind = DELTAS if has_delta(columns.states) else BATCH
         if len(columns.partitions) == 1:
             return self._write(iter([(columns.partitions, encode_columns(columns))]), kind)
         return self._write(payloads(columns), kind)

@@ -7,6 +7,9 @@ layout, but is merged into the key's state. Replaying all records in order resto
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from operator import itemgetter
+
 from dynamo_ray.core.versions.merge import merge_into
 from dynamo_ray.core.versions.version import FORMAT
 
@@ -19,6 +22,11 @@ def as_delta(state: bytes) -> bytes:
 
 def is_delta(record: bytes | None) -> bool:
     return record is not None and record.startswith(DELTA)
+
+
+def has_delta(records: Iterable[bytes | None]) -> bool:
+    """Return whether any of the log records is a delta, without a Python call for each."""
+    return DELTA[0] in map(itemgetter(0), filter(None, records))
 
 
 def state_in(record: bytes) -> bytes:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.deltas import DELTA
+from dynamo_ray.core.versions.deltas import has_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
@@ -124,7 +124,7 @@ class RegisterStore:
 
     def persist(self, records: Sequence[PersistVotes]) -> None:
         """Queue these records to be appended to the log and fsynced, in order and in one batch."""
-        if any(DELTA[0] in map(itemgetter(0), filter(None, one.states)) for one in records):
+        if any(has_delta(one.states) for one in records):
             raise ValueError(
                 "internal error: an exact key's register cannot be logged, because its first bytes"
                 " would make recovery misread it as a delta; please report this as a bug"
