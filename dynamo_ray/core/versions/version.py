@@ -67,7 +67,7 @@ PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PUR
 
 
 class Version(NamedTuple):
-    """One version of a key: a value, a tombstone, or a placeholder for an expired value.
+    """A version of a key: a value, a tombstone, or a placeholder for an expired value.
 
     A placeholder's `payload` is the hash of the value, so that replicas can still be compared.
     `wall_ms` is the wall time at the writing node; merges ignore it. `expiry_ms` is the absolute

@@ -67,7 +67,7 @@ class LocalConnection:
         self._waiting[call] = on_reply
 
     def admit_callers(self, loop: InlineLoop) -> Any:
-        """Let application threads call the in-process coordinator directly, bypassing `loop`.
+        """Allow application threads to call the in-process coordinator directly, bypassing `loop`.
 
         Call this just before the event loop sleeps; the permission ends when it wakes. Returns the
         connection for the threads to use, or None if direct calls are not possible now.

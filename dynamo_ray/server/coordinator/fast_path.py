@@ -207,7 +207,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
-        """Let application threads send their requests to the nodes themselves until `loop` wakes.
+        """Allow application threads to send requests directly to the nodes until `loop` wakes.
 
         `local` is their connection to this coordinator, which runs in the application's process.
         Returns False if requests must still go through the event loop.
