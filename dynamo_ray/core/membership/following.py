@@ -255,17 +255,17 @@ class _Round:
                 self.effects.append(StopNode(ending.name))
             else:
                 self._report(ending.text)
-                replacement = removals[ending.node] or self.journal.heir
-                self._update(ending=None, heir=replacement, must_balance=True)
+                replacement = removals[ending.node] or self.journal.replacement
+                self._update(ending=None, replacement=replacement, must_balance=True)
         self._monitor_replacement()
 
     def _monitor_replacement(self) -> None:
-        if new := self._seen.members.get(self.journal.heir):
+        if new := self._seen.members.get(self.journal.replacement):
             if not self._seen.has_data(new) or self._seen.lacks_votes(new):
                 self._waiting.append(f"{new.name} is copying the data of the node that it replaced")
                 return
             self._report(f"restored all copies on {new.name}")
-        self._update(heir=b"")
+        self._update(replacement=b"")
 
     # ---- new machines
 
@@ -396,7 +396,7 @@ class _Round:
         return checks.objection(self._seen, node) or self._other_change(node)
 
     def _other_change(self, node: Member) -> str:
-        if self.journal.ending or self.journal.heir not in (b"", node.node):
+        if self.journal.ending or self.journal.replacement not in (b"", node.node):
             return "another node is being replaced or removed"
         return ""
 
@@ -455,14 +455,15 @@ class _Round:
         # The decision may be an earlier leader's, and the cluster may have changed since.
         if old := seen.members.get(ending.node):
             has_copies = seen.slots[old.node] or not (seen.is_empty(old) or seen.is_gone(old))
-            if ending.heir in seen.placement.view.removals or (has_copies and not ending.heir):
+            would_lose_copies = has_copies and not ending.replacement
+            if would_lose_copies or ending.replacement in seen.placement.view.removals:
                 self._update(ending=None)
                 return
-            if ending.heir and (why := self._prepare_replacement(old, ending)):
+            if ending.replacement and (why := self._prepare_replacement(old, ending)):
                 self._waiting.append(f"the replacement of {old.name} waits, because {why}")
                 return
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
-        removal = View(removals={ending.node: ending.heir})
+        removal = View(removals={ending.node: ending.replacement})
         self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
@@ -479,7 +480,7 @@ class _Round:
             return ""
         if not seen.is_up(old):
             return f"machine {old.machine} is back, but the node is not up"
-        replacement = seen.members.get(ending.heir)
+        replacement = seen.members.get(ending.replacement)
         if replacement is None or not seen.is_up(replacement):
             name = replacement.name if replacement else "the new node"
             return f"it is back and {name} is not up; start or replace {name}"
@@ -539,7 +540,7 @@ class _Round:
             return
         held = f"partitions are not moved while nodes are not up ({away or not_up})"
         # Waiting also keeps a new node free to replace a missing one.
-        if not urgent and (away or journal.heir or self._expects_nodes()):
+        if not urgent and (away or journal.replacement or self._expects_nodes()):
             self._waiting += [held] if away else []
             return
         plan = plan_rebalance(placement.ring)

@@ -22,7 +22,7 @@ def drain_moves(
     are skipped.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
-    replacements = {ending.node: ending.heir} if ending else {}
+    replacements = {ending.node: ending.replacement} if ending else {}
     candidates = [one for one in seen.staying if one.node not in replacements]
     load, targets = seen.slots.copy(), dict[int, NodeId]()
     for slot in slots:

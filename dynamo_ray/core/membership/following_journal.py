@@ -12,14 +12,17 @@ from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, NodeId
 
+# The fields that are stored under another name, which coordinators of earlier releases expect.
+_STORED_NAMES = {"replacement": "heir"}
+
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """The decision to remove a node. `heir` is its replacement, or b"" if it has none."""
+    """The decision to remove a node. `replacement` is b"" if no new node takes its place."""
 
     node: NodeId
     name: str
-    heir: NodeId
+    replacement: NodeId
     text: str
 
 
@@ -32,7 +35,7 @@ class Journal:
     emptying: Mapping[NodeId, float] = field(default_factory=dict)
     """The nodes to remove once they are empty, with their earlier weights (0 if temporary)."""
     ending: Ending | None = None
-    heir: NodeId = b""
+    replacement: NodeId = b""
     """The latest replacement node, until it has copied all data and Paxos state."""
     must_balance: bool = False
     done: tuple[tuple[float, str], ...] = ()
@@ -42,16 +45,25 @@ class Journal:
 
     @property
     def has_work(self) -> bool:
-        return bool(self.starting or self.emptying or self.ending or self.heir or self.must_balance)
+        changes = self.starting, self.emptying, self.ending, self.replacement
+        return any(changes) or self.must_balance
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
+        return asdict(self, dict_factory=lambda pairs: {_stored(name): one for name, one in pairs})
 
 
 def journal_from(data: Mapping[str, Any]) -> Journal:
     """Build a Journal from the output of `to_dict`, ignoring the fields of later releases."""
-    known = {one.name: data[one.name] for one in fields(Journal)}
+    known = _fields_in(data, Journal)
     known["starting"] = tuple(Member(**member) for member in data["starting"])
-    known["ending"] = data["ending"] and Ending(**data["ending"])
+    known["ending"] = data["ending"] and Ending(**_fields_in(data["ending"], Ending))
     known["done"], known["waiting"] = tuple(map(tuple, data["done"])), tuple(data["waiting"])
     return Journal(**known)
+
+
+def _stored(name: str) -> str:
+    return _STORED_NAMES.get(name, name)
+
+
+def _fields_in(data: Mapping[str, Any], cls: type[Journal | Ending]) -> dict[str, Any]:
+    return {one.name: data[_stored(one.name)] for one in fields(cls)}

@@ -154,7 +154,7 @@ def test_node_may_not_vote_with_paxos_state_received_from_an_acceptor_that_has_b
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
     for acceptor_ids, taken in (
         (ACCEPTOR_IDS, committed),
-        (with_new_acceptor_id(ACCEPTOR_IDS, 0, b"an heir."), b""),
+        (with_new_acceptor_id(ACCEPTOR_IDS, 0, b"other id"), b""),
     ):
         target = Acceptor(b"node0003", Registers([{}]), 3)
         target.on_placement(founded(3, 2, 1, 100))
