@@ -12,7 +12,7 @@ import pytest
 from dynamo_ray.client import base
 from dynamo_ray.client.results import Found, left_ms
 from dynamo_ray.core.membership.levels import REVISIONS, Level
-from dynamo_ray.core.messages import encoding
+from dynamo_ray.core.messages import client_checks
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl, expiry_of
@@ -61,8 +61,8 @@ def test_update_keeps_expiry_despite_wrong_client_clock(
 def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None:
     """Make the `nodes` or `coordinators` accept only TTLs, and no absolute expiry times."""
     if members == "coordinators":
-        monkeypatch.setattr(encoding, "MAX_ENCODED_TTL", TTL_MAX_MS)
-        monkeypatch.setattr(encoding, "KEEP_TTL", 0)
+        monkeypatch.setattr(client_checks, "MAX_ENCODED_TTL", TTL_MAX_MS)
+        monkeypatch.setattr(client_checks, "KEEP_TTL", 0)
     member = {"nodes": node, "coordinators": server}[members]
     monkeypatch.setattr(member, "FIRST_REVISION", Level.PUBLISHED * REVISIONS)
 

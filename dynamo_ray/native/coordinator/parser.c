@@ -61,7 +61,7 @@ static bool is_decimal(Slice text) {
     return text.size > sign && text.size - sign <= EXACT_MAX_DIGITS;
 }
 
-/* Owners trust a coordinator, so this accepts no more than `_check_exact` in encoding.py does. */
+/* Owners trust a coordinator, so this accepts no more than client_checks.py does. */
 static bool is_valid_write(uint8_t kind, const Row *row, bool allows_redis) {
     bool has_value = row->value.ptr != NULL;
     if (row->put_id.size != PUT_ID_SIZE || row->ttl_ms > KEEP_TTL) return false;

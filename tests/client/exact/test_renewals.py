@@ -11,7 +11,7 @@ import pytest
 from dynamo_ray import BadRequestError, BatchError, ConditionFailedError
 from dynamo_ray.core.exact.content import Content, ExactOperation, apply
 from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
-from dynamo_ray.core.messages import encoding
+from dynamo_ray.core.messages import client_checks
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -138,7 +138,7 @@ def test_ttl_renewal_on_a_node_of_an_old_release_fails_without_deleting_the_key(
 @pytest.fixture
 def old_coordinators(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make coordinators act like those of a release that cannot renew."""
-    monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
+    monkeypatch.setattr(client_checks, "_EXACT_KINDS", frozenset(range(Kind.SET)))
     monkeypatch.setattr(coordinator_server, "fast_path_for", lambda server: None)
 
 
