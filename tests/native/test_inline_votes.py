@@ -444,7 +444,7 @@ def test_paxos_state_survives_log_rotation_and_snapshots_under_load(tmp_path):
 
             async def take_snapshots():
                 for _ in range(2):
-                    await one.store._take_snapshot(one.store.log)
+                    await one.store.snapshots.take(one.store.log)
                     await until(lambda: len(one.log.segments) > 3)
 
             snapshots = asyncio.create_task(take_snapshots())

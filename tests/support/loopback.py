@@ -148,6 +148,8 @@ class Loopback:
     async def kill_node(self, name: str) -> None:
         """Stop a node as SIGKILL would, without an fsync and without notifying its peers."""
         server = self.nodes.pop(name)
+        if snapshot := server._registers.snapshots.running:
+            snapshot.is_killed = True  # before `_cut` cancels it, so that its files remain
         await _cut(server)
         server._exact_keys._registers.abandon()
         server.abandon()

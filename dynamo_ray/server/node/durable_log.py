@@ -136,11 +136,9 @@ class DurableLog:
         is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
         return is_long and runtime.monotonic() - self._snapshot_at >= self._min_gap_s
 
-    def restart_snapshot_timer(self) -> None:
-        self._snapshot_at = runtime.monotonic()
-
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
+        self._snapshot_at = runtime.monotonic()
         return self.store.begin_snapshot()
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:

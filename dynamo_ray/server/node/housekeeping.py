@@ -7,20 +7,16 @@ import logging
 from typing import Any
 
 from dynamo_ray.core.node.memory import estimate_memory
-from dynamo_ray.core.node.space import DiskSpace, for_admission, snapshot_bytes
+from dynamo_ray.core.node.space import for_admission, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
-from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget, resident
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
-from dynamo_ray.server.node.snapshots import CANCELLED, SnapshotTask
-from dynamo_ray.storage.errors import StorageError
+from dynamo_ray.server.node.snapshots import SnapshotScheduler
 
 # Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
 CHECK_EVERY_S = 1.0
-# Delay before a failed snapshot is retried.
-RETRY_S = 5.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -28,21 +24,16 @@ class Housekeeping:
     def __init__(
         self, member: Member, log: LogDriver, registers: RegisterStore, budget: MemoryBudget
     ) -> None:
-        self.space: DiskSpace | None = None
         self._member, self._node, self._storage, self._writer = member, log.node, log.storage, log
         self._registers, self._budget = registers, budget
         self._trend = Trend()
-        self._now_s = self._retry_at_s = self._next_check_s = 0.0
+        self._now_s = self._next_check_s = 0.0
         self._trusted_bytes = 0
-        self._running: asyncio.Future[dict[str, Any]] | None = None
-        self._task: SnapshotTask | None = None
-        self._last: dict[str, Any] = {}
-        self._truncating = False
         self._logged_shortage = ""
-
-    @property
-    def is_tight(self) -> bool:
-        return self.space is not None and self.space.is_tight
+        self._snapshots = SnapshotScheduler(log.node.replica, log, self.truncate_log)
+        self._schedulers = self._snapshots, registers.snapshots
+        for one in self._schedulers:
+            one.spawn, one.on_end = member.spawn, self._on_snapshot_end
 
     @property
     def trusted_bytes(self) -> int:
@@ -56,16 +47,9 @@ class Housekeeping:
             self.on_tick(asyncio.get_running_loop().time())
 
     def on_tick(self, now_s: float) -> None:
-        storage = self._storage
         if now_s >= self._next_check_s or not self._node.admission.has_capacity:
             self.check_usage(now_s)
-        if self._running is not None or self._truncating:
-            return
-        if now_s >= self._retry_at_s and storage.wants_snapshot(self.space):
-            self.snapshot()
-        elif storage.needs_truncation or (self.is_tight and storage.store.has_covered):
-            self._truncating = True
-            self._member.spawn(self._truncate())
+        self._snapshots.start_if_due(self._storage, self._storage.needs_truncation)
 
     def check_usage(self, now_s: float) -> None:
         self._next_check_s = now_s + CHECK_EVERY_S
@@ -76,10 +60,11 @@ class Housekeeping:
         replica.puts.limit(admission.memory.max_put_ids)
         held = snapshot_bytes(replica.maps, replica.queue.held)
         exact = self._registers.measure(nodes, held)
-        is_snapshotting = self._running is not None
-        self.space = self._storage.space(held, nodes, is_snapshotting, exact.held if exact else 0)
-        unfinished = sum(one.written_bytes for one in (self._task, self._registers.snapshot) if one)
-        admission.disk.on_sample(for_admission((self.space, exact), unfinished))
+        is_running = self._snapshots.running is not None
+        space = self._storage.space(held, nodes, is_running, exact.held if exact else 0)
+        self._snapshots.space = space
+        unfinished = sum(one.running.written_bytes for one in self._schedulers if one.running)
+        admission.disk.on_sample(for_admission((space, exact), unfinished))
         self._trusted_bytes = admission.recheck_bytes
         self._now_s = now_s
         self._trend.on_sample(now_s, admission.memory.used)
@@ -88,29 +73,17 @@ class Housekeeping:
             _log.warning("%s", self._shortage_message(admission.shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
-        """Start a snapshot unless one is running, and return a future for its statistics.
-
-        If the snapshot fails, the result is `{"problem": error message}`.
-        """
-        if self._running is None:
-            self._running = asyncio.get_running_loop().create_future()
-            self._member.spawn(self._take_snapshot(self._running))
-        return asyncio.shield(self._running)
+        return self._snapshots.take(self._storage)
 
     async def truncate_log(self) -> None:
         """Delete the log segments whose data is already in the last snapshot."""
-        try:
-            if self.is_tight:
-                puts = self._node.replica.puts.all()
-                await self._writer.run(self._storage.release_log, puts)
-            else:
-                await self._writer.run(self._storage.cut_log)
-        except StorageError as error:
-            _log.warning("old log segments could not be deleted: %s", error)
+        if self._snapshots.is_tight():
+            await self._writer.run(self._storage.release_log, self._node.replica.puts.all())
+        else:
+            await self._writer.run(self._storage.cut_log)
 
     async def close(self) -> None:
-        if self._running is not None:
-            await asyncio.wait([self._running])
+        await self._snapshots.close()
 
     def status(self) -> dict[str, Any]:
         admission, space = self._node.admission, self._node.admission.disk.space
@@ -125,7 +98,7 @@ class Housekeeping:
                 "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
             },
             "disk": {},
-            "snapshot": self._last,
+            "snapshot": self._snapshots.last,
         }
         if space is not None:
             report["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
@@ -135,39 +108,17 @@ class Housekeeping:
     def _shortage_message(self, resource: str) -> str:
         if not resource:
             return "the node accepts new data again"
-        missing = self.space.missing if resource == "disk" and self.space is not None else 0
+        space = self._snapshots.space
+        missing = space.missing if resource == "disk" and space is not None else 0
         if not missing:
             cause = "its disk is full or failing" if resource == "disk" else "its memory is full"
             return f"the node refuses new data because {cause}"
         advice = f"free {missing / 1e6:,.1f} MB, and it resumes automatically"
         return f"the node refuses new data because its disk is full; {advice}"
 
-    async def _take_snapshot(self, taken: asyncio.Future[dict[str, Any]]) -> None:
-        written = {"problem": CANCELLED}
-        try:
-            self._task = task = SnapshotTask(
-                self._node.replica,
-                self._storage,
-                self._writer,
-                self.truncate_log,
-                lambda: self.is_tight,
-            )
-            written = await task.take()
-            self._member.longest_stall_s = max(self._member.longest_stall_s, task.stall_s)
-            if "problem" not in written:
-                self._last = written
-            else:
-                # Add jitter, because all nodes on a full disk fail at the same time.
-                self._retry_at_s = self._now_s + RETRY_S * (0.5 + runtime.rng().random())
-        finally:
-            self._running = self._task = None
-            taken.set_result(written)
-
-    async def _truncate(self) -> None:
-        try:
-            await self.truncate_log()
-        finally:
-            self._truncating = False
+    def _on_snapshot_end(self, stall_s: float) -> None:
+        self._member.longest_stall_s = max(self._member.longest_stall_s, stall_s)
+        self._next_check_s = 0.0  # the measurement that caused this snapshot would cause another
 
     def _nodes_on_host(self) -> int:
         member = self._member

@@ -7,11 +7,9 @@ recovery finds the store damaged or missing, it reports the partitions whose vot
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -28,7 +26,7 @@ from dynamo_ray.core.versions.deltas import has_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
-from dynamo_ray.server.node.snapshots import SnapshotTask
+from dynamo_ray.server.node.snapshots import SnapshotScheduler
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog, SyncedAppends
 from dynamo_ray.server.node.writer import Writer
@@ -42,7 +40,6 @@ from dynamo_ray.storage.store import Store
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 CHECK_EVERY_S = 0.05
-RETRY_S = 5.0
 OpenStore = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -87,15 +84,13 @@ class RegisterStore:
         self._is_renewed = False
         self._next_check_at = 0.0
         self._nodes, self._other_held, self._data_bytes = 1, 0, size_of(self.maps)
-        self._is_tight = False
         self.is_closed = False
         self._writer = Writer[PersistVotes](
             self._append, self._on_written, attrgetter("size"), start=self._start_append
         )
         self.unwritten = self._writer.waiting
         self._appends = SyncedAppends(self._writer)
-        self._snapshot_task: asyncio.Task[None] | None = None
-        self.snapshot: SnapshotTask | None = None
+        self.snapshots = SnapshotScheduler(self, self._writer, self._release_log)
         self._renew()
 
     def begin(self) -> None:
@@ -156,7 +151,7 @@ class RegisterStore:
 
     def on_tick(self) -> None:
         """Take a snapshot if one is due, so that even an idle node reclaims disk space."""
-        if self.log is not None and (self.log.is_snapshot_overdue or self._is_tight):
+        if self.log is not None and (self.log.is_snapshot_overdue or self.snapshots.is_tight()):
             self._maybe_snapshot()
 
     def status(self) -> dict[str, Any]:
@@ -169,19 +164,16 @@ class RegisterStore:
 
     async def close(self) -> None:
         self.is_closed = True
-        if self._snapshot_task is not None:
-            self._snapshot_task.cancel()
-            await asyncio.wait([self._snapshot_task])
+        await self.snapshots.close()
         await self._writer.close(self._close_store)
         self._appends.close()
 
     def abandon(self) -> None:
         """Simulate a kill: release the directory without further writes or callbacks."""
         self.is_closed = True
-        if self.snapshot is not None:
-            self.snapshot.is_killed = True
-        if self._snapshot_task is not None:
-            self._snapshot_task.cancel()
+        if self.snapshots.running is not None:
+            self.snapshots.running.is_killed = True
+        self.snapshots.cancel()
         self._writer.abandon()
         self._appends.close()
         self._close_disks()
@@ -265,40 +257,20 @@ class RegisterStore:
     def _check_space(self) -> DiskSpace | None:
         if self.log is None or self.is_closed:
             return None
-        held, is_running = snapshot_bytes(self.maps, self._data_bytes), bool(self._snapshot_task)
-        space = self.log.space(held, self._nodes, is_running, self._other_held)
-        self._is_tight = space is not None and space.is_tight
-        return space
+        held, is_running = snapshot_bytes(self.maps, self._data_bytes), bool(self.snapshots.running)
+        self.snapshots.space = self.log.space(held, self._nodes, is_running, self._other_held)
+        return self.snapshots.space
 
     def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
-        if self._snapshot_task is not None or self.is_closed or now < self._next_check_at:
-            return
-        self._next_check_at = now + CHECK_EVERY_S
-        if (log := self.log) and log.wants_snapshot(self._check_space()):
-            self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
-        elif log and self._is_tight and log.store.has_covered:
-            self._snapshot_task = asyncio.ensure_future(self._finish_snapshot(log))
+        if self.log and not (self.snapshots.running or self.is_closed or now < self._next_check_at):
+            self._next_check_at = now + CHECK_EVERY_S
+            self._check_space()
+            self.snapshots.start_if_due(self.log)
 
-    async def _finish_snapshot(self, log: DurableLog) -> None:
-        """Delete the old log segments that a crash or an error left after the last snapshot."""
-        try:
-            await self._writer.run(durably, log.store.release_log)
-        except StorageError as error:
-            _log.warning("old log segments could not be deleted: %s", error)
-            self._next_check_at = runtime.monotonic() + RETRY_S
-        finally:
-            self._snapshot_task = None
-
-    async def _take_snapshot(self, log: DurableLog) -> None:
-        log.restart_snapshot_timer()
-        truncate = partial(self._writer.run, durably, log.store.release_log)
-        self.snapshot = SnapshotTask(self, log, self._writer, truncate, lambda: self._is_tight)
-        try:
-            if "problem" in await self.snapshot.take():
-                self._next_check_at = runtime.monotonic() + RETRY_S
-        finally:
-            self._snapshot_task = self.snapshot = None
+    async def _release_log(self) -> None:
+        assert self.log is not None
+        await self._writer.run(durably, self.log.store.release_log)
 
 
 def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:

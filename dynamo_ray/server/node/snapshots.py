@@ -1,4 +1,4 @@
-"""Takes a snapshot while the node keeps serving requests.
+"""Takes a log's snapshots when they are due, while the node keeps serving requests.
 
 The event loop copies small slices of the data between requests. A thread encodes and writes the
 slices, and pauses after each one (core/repair/pace.py). Keys may change meanwhile. That is safe,
@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.repair.pace import pause_after
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
@@ -35,6 +36,7 @@ from dynamo_ray.storage.snapshot import SnapshotWriter
 SLICE_KEYS = 512
 SLICE_BYTES = 256 * 1024
 LOOP_TIMEOUT_S = 30.0
+RETRY_S = 5.0
 CANCELLED = (
     "the snapshot was cancelled because the node is stopping; take another snapshot after the node"
     " has restarted"
@@ -48,6 +50,85 @@ class SnapshotSource(Protocol):
     def maps(self) -> Sequence[dict[bytes, bytes]]: ...
     @property
     def hints(self) -> Hints: ...
+
+
+class SnapshotScheduler:
+    """Starts a log's snapshots and its truncation, and pauses each of them after a failure."""
+
+    def __init__(
+        self, held: SnapshotSource, writer: Writer[Any], truncate: Callable[[], Awaitable[object]]
+    ) -> None:
+        self.space: DiskSpace | None = None
+        self.running: SnapshotTask | None = None
+        self.last: dict[str, Any] = {}
+        self.spawn: Callable[[Any], asyncio.Task[Any]] = asyncio.create_task
+        self.on_end: Callable[[float], None] = lambda stall_s: None
+        """Called after each snapshot with the longest time that it blocked the event loop."""
+        self._result: asyncio.Future[dict[str, Any]]
+        self._held, self._writer, self._truncate = held, writer, truncate
+        self._tasks: list[asyncio.Task[Any]] = []
+        # The pauses are separate, because a deletion may free the space that a snapshot lacked.
+        self._snapshot_at = self._truncate_at = 0.0
+
+    def is_tight(self) -> bool:
+        return self.space is not None and self.space.is_tight
+
+    def start_if_due(self, log: DurableLog, needs_truncation: bool = False) -> None:
+        if self._tasks:
+            return
+        now = runtime.monotonic()
+        if now >= self._snapshot_at and log.wants_snapshot(self.space):
+            self.take(log)
+        elif now < self._truncate_at:
+            return
+        elif needs_truncation or (self.is_tight() and log.store.has_covered):
+            self._start(self._try_truncate())
+
+    def take(self, log: DurableLog) -> asyncio.Future[dict[str, Any]]:
+        """Start a snapshot unless one is running. Return its statistics or `{"problem": text}`."""
+        if self.running is None:
+            task = SnapshotTask(self._held, log, self._writer, self._try_truncate, self.is_tight)
+            self.running, self._result = task, asyncio.Future()
+            # Unlike a `finally`, a callback also runs if the task is cancelled before it starts.
+            self._start(task.take()).add_done_callback(lambda done: self._finish(task, done))
+        return asyncio.shield(self._result)
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            if not task.cancelling():  # a second cancellation would end the wait for its thread
+                task.cancel()
+
+    async def close(self) -> None:
+        self.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _start(self, work: Awaitable[object]) -> asyncio.Task[Any]:
+        self._tasks.append(task := self.spawn(work))
+        task.add_done_callback(self._tasks.remove)
+        return task
+
+    def _finish(self, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]) -> None:
+        written = {"problem": CANCELLED} if done.cancelled() or done.exception() else done.result()
+        if "problem" not in written:
+            self.last = written
+        elif not done.cancelled():
+            self._snapshot_at = _retry_time()
+        self.running = None
+        self._result.set_result(written)
+        self.on_end(task.stall_s)
+
+    async def _try_truncate(self) -> None:
+        try:
+            await self._truncate()
+        except StorageError as error:
+            _log.warning("old log segments could not be deleted: %s", error)
+            self._truncate_at = _retry_time()
+
+
+def _retry_time() -> float:
+    # Add jitter, because all nodes on a full disk fail at the same time.
+    return runtime.monotonic() + RETRY_S * (0.5 + runtime.rng().random())
 
 
 class SnapshotTask:

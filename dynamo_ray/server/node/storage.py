@@ -28,7 +28,6 @@ from dynamo_ray.storage.markers import mark_legacy
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
-from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import load_view, save_view
 
@@ -103,10 +102,6 @@ class NodeStorage(DurableLog):
         if not self._positions or now - self._positions[-1][0] > self._keep_s / 10:
             self._positions.append((now, self.store.position))
         return super().wants_snapshot(space)
-
-    def begin_snapshot(self) -> SnapshotWriter:
-        self.restart_snapshot_timer()
-        return super().begin_snapshot()
 
     @property
     def needs_truncation(self) -> bool:

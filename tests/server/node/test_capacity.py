@@ -236,7 +236,7 @@ def test_node_restarted_on_a_full_disk_frees_space_by_deleting_its_obsolete_paxo
                 await client.exact.put(f"key:{number % 20}", bytes(100_000 + number))
             with monkeypatch.context() as patch:
                 patch.setattr(Store, "release_log", lambda store: 0)
-                await registers._take_snapshot(registers.log)
+                await registers.snapshots.take(registers.log)
             await cluster.kill_node("n1")
             (tmp_path / "other").write_bytes(bytes(room(None)[0] - MIB))  # no snapshot fits
             await cluster.start_all()
