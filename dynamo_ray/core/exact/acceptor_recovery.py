@@ -124,7 +124,8 @@ class VoteRecovery:
         self._ring = ring
         self._page_bytes = page_bytes
         self._recoveries: dict[int, Recovery] = {}
-        self._begun: dict[int, bytes] = {}  # partition -> the acceptor id taken in this run
+        self._begun: dict[int, tuple[int, bytes]] = {}
+        """By partition, the acceptor's index and new id in a recovery that has not finished."""
         self._id = b""
         self._accepts_loss: set[int] = set()
 
@@ -159,6 +160,7 @@ class VoteRecovery:
         without_votes = self._acceptor.without_votes
         for partition in self._recoveries.keys() - without_votes:
             del self._recoveries[partition]
+        self._accepts_loss &= without_votes  # a later loss needs the operator's consent again
         out: list[Effect] = []
         due = sorted(without_votes - self._recoveries.keys())
         for partition in due[: max(0, MAX_RECOVERIES - len(self._recoveries))]:
@@ -249,9 +251,9 @@ class VoteRecovery:
         assert owned is not None
         meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
         acceptor_ids = meta.acceptor_ids
-        if acceptor_id_of(acceptor_ids, copy) != self._begun.get(partition):
+        if (copy, acceptor_id_of(acceptor_ids, copy)) != self._begun.get(partition):
             acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id)
-            self._begun[partition] = acceptor_id_of(acceptor_ids, copy)
+            self._begun[partition] = copy, acceptor_id_of(acceptor_ids, copy)
             yield acceptor.registers.put([acceptor.store(partition, meta._replace(voting_as=b""))])
         self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
         if self._has_all_that_remains(partition, recovery):

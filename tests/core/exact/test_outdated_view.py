@@ -5,6 +5,10 @@ It begins to recover their votes, which must not cost the slots' real owners the
 
 from __future__ import annotations
 
+from dynamo_ray.core.exact.ballots import acceptor_id_of
+from dynamo_ray.core.membership.membership import Slot, View
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.paxos import RecoverRegisters
 from tests.core.exact.stage import Stage
 
 
@@ -31,6 +35,15 @@ def lose_disks_while_cut_off(stage: Stage, *numbers: int) -> None:
     stage.go(3000)
 
 
+def requests_after(stage: Stage, slots: dict[int, Slot]) -> list[RecoverRegisters]:
+    """Tell the first node of new owners, and return the recovery requests that it then sends."""
+    member = stage.nodes[0]
+    member.owner.on_placement(member.placement.learn(View(slots=slots)))
+    effects = member.owner.on_tick(member.now_ms, stage.wall_ms, frozenset())
+    sent = [one.message for one in effects if isinstance(one, Send)]
+    return [one for one in sent if isinstance(one, RecoverRegisters)]
+
+
 def test_node_that_regained_a_partition_recovers_its_paxos_state_after_a_disk_loss() -> None:
     stage = written()
     transfer(stage, 0, 3)
@@ -49,3 +62,30 @@ def test_disk_loss_at_two_former_replicas_does_not_disturb_the_current_paxos_vot
     transfer(stage, 3, 1)
     assert stage.get(0) == b"kept"
     assert [node.owner.acceptor.voting for node in stage.nodes[:3]] == [before] * 3
+
+
+def test_acceptor_id_taken_for_one_slot_is_not_reused_to_recover_another_slot() -> None:
+    """Two slots can have equal ids. Reusing the other's would leave its lost votes valid."""
+    stage = written()
+    member = stage.nodes[0]
+    (own,) = member.placement.ring.slots_of(member.node)
+    (other,) = member.placement.ring.slots_of(stage.nodes[1].node)
+    lose_disks_while_cut_off(stage, 0)
+    voted_as = acceptor_id_of(member.owner.acceptor.meta(0).acceptor_ids, own)
+    transfer(stage, 0, 3)
+    first, _ = requests_after(stage, {other: Slot(5, member.node)})
+    assert acceptor_id_of(first.acceptor_ids, other) == voted_as
+    returned = {own: Slot(5, member.node), other: Slot(6, stage.nodes[4].node)}
+    second, _ = requests_after(stage, returned)
+    assert acceptor_id_of(second.acceptor_ids, own) > voted_as
+
+
+def test_accepted_data_loss_does_not_apply_to_a_later_recovery_of_the_partition() -> None:
+    stage = written()
+    member = stage.nodes[0]
+    (own,) = member.placement.ring.slots_of(member.node)
+    lose_disks_while_cut_off(stage, 0, 1)
+    assert member.owner.accept_loss([0]) == {0}
+    assert requests_after(stage, {own: Slot(5, stage.nodes[3].node)}) == []
+    requests = requests_after(stage, {own: Slot(6, member.node)})
+    assert [one.accepts_loss for one in requests] == [False, False]
