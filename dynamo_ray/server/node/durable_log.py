@@ -30,7 +30,8 @@ class DurableLog:
     """A node's write-ahead log and its snapshot schedule. `found` is what `store` recovered.
 
     Snapshots are normally `snapshot_s` seconds apart. A long log shortens that interval, down to
-    `min_gap_s`. If recovery found damaged files, the first snapshot is due at once.
+    `min_gap_s`. If recovery found damaged files, the first snapshot is due at once. A failed
+    snapshot stays due.
     """
 
     def __init__(
@@ -45,7 +46,7 @@ class DurableLog:
         self._is_closed = False
         self._snapshot_s, self._min_gap_s = snapshot_s, min_gap_s
         self._snapshot_at = runtime.monotonic()
-        self._was_damaged = found.suspect or bool(found.quarantined)
+        self._needs_snapshot = found.suspect or bool(found.quarantined)
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1
 
@@ -120,17 +121,14 @@ class DurableLog:
 
     @property
     def is_snapshot_overdue(self) -> bool:
-        has_new_records = self.store.position > self._covered_to
-        return has_new_records and runtime.monotonic() - self._snapshot_at >= self._snapshot_s
+        is_old = runtime.monotonic() - self._snapshot_at >= self._snapshot_s
+        return self._needs_snapshot or (is_old and self.store.position > self._covered_to)
 
     def wants_snapshot(self, space: DiskSpace | None) -> bool:
         """Return whether to take a snapshot now, given the disk space and the size of the log."""
         snapshot_bytes = space.held if space is not None else 0
         if space is not None and space.free <= snapshot_bytes:
             return False
-        if self._was_damaged:
-            self._was_damaged = False
-            return True
         if self.is_snapshot_overdue or (space is not None and space.wants_snapshot):
             return True
         is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
@@ -138,11 +136,11 @@ class DurableLog:
 
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
-        self._snapshot_at = runtime.monotonic()
+        self._snapshot_at, self._needs_snapshot = runtime.monotonic(), True
         return self.store.begin_snapshot()
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:
-        self._covered_to = taken.position
+        self._covered_to, self._needs_snapshot = taken.position, False
 
 
 def durably(write: Callable[..., T], *args: Any) -> T:

@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.repair.pace import pause_after
 from dynamo_ray.core.replica.hints import Hints
@@ -36,7 +37,7 @@ from dynamo_ray.storage.snapshot import SnapshotWriter
 SLICE_KEYS = 512
 SLICE_BYTES = 256 * 1024
 LOOP_TIMEOUT_S = 30.0
-RETRY_S = 5.0
+RETRY_S, LONGEST_RETRY_S = 5.0, 600.0
 CANCELLED = (
     "the snapshot was cancelled because the node is stopping; take another snapshot after the node"
     " has restarted"
@@ -69,6 +70,7 @@ class SnapshotScheduler:
         self._tasks: list[asyncio.Task[Any]] = []
         # The pauses are separate, because a deletion may free the space that a snapshot lacked.
         self._snapshot_at = self._truncate_at = 0.0
+        self._failures = 0  # of snapshots, since the last one that succeeded
 
     def is_tight(self) -> bool:
         return self.space is not None and self.space.is_tight
@@ -111,9 +113,11 @@ class SnapshotScheduler:
     def _finish(self, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]) -> None:
         written = {"problem": CANCELLED} if done.cancelled() or done.exception() else done.result()
         if "problem" not in written:
-            self.last = written
+            self.last, self._failures = written, 0
         elif not done.cancelled():
-            self._snapshot_at = _retry_time()
+            # Each attempt begins a log segment, so the pause grows, unless space is running out.
+            self._snapshot_at = _retry_time(0 if self.is_tight() else self._failures)
+            self._failures += 1
         self.running = None
         self._result.set_result(written)
         self.on_end(task.stall_s)
@@ -126,9 +130,10 @@ class SnapshotScheduler:
             self._truncate_at = _retry_time()
 
 
-def _retry_time() -> float:
+def _retry_time(failures: int = 0) -> float:
     # Add jitter, because all nodes on a full disk fail at the same time.
-    return runtime.monotonic() + RETRY_S * (0.5 + runtime.rng().random())
+    backoff = Backoff(RETRY_S, LONGEST_RETRY_S, runtime.rng(), jitter=(0.5, 1.5))
+    return runtime.monotonic() + backoff.nth_s(failures)
 
 
 class SnapshotTask:

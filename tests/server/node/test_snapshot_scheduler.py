@@ -82,6 +82,25 @@ def test_failed_snapshot_is_retried_after_a_random_pause(tmp_path, monkeypatch, 
 
 
 @both_logs
+def test_failed_periodic_snapshot_is_retried_with_growing_pauses(tmp_path, monkeypatch, kind):
+    async def scenario() -> None:
+        async with watched(kind, tmp_path, monkeypatch) as one:
+            monkeypatch.setattr(one.log, "space", lambda *_: None)
+            for _ in range(2):  # a success resets the pause
+                one.snapshots.clear()
+                one.failing = {"begin_snapshot": StorageError}
+                one.log._snapshot_at -= ONE.times.snapshot_s
+                one.log._covered_to = -1  # as after a write
+                await until(lambda: len(one.snapshots) == 3, 5 * RETRY_S)
+                one.failing = {}
+                await asyncio.sleep(8 * RETRY_S)
+                assert len(one.snapshots) == 4 and not one.log.is_snapshot_overdue
+                assert one.snapshots[3] - one.snapshots[2] >= 2 * RETRY_S
+
+    run(scenario())
+
+
+@both_logs
 def test_failed_deletion_is_retried_after_a_random_pause(tmp_path, monkeypatch, kind):
     async def scenario() -> None:
         async with watched(kind, tmp_path, monkeypatch) as one:
