@@ -143,6 +143,14 @@ class VoteRecovery:
             if before.owners(partition) != ring.owners(partition):
                 del self._recoveries[partition]
 
+    def drop_ended(self) -> None:
+        """Forget the recoveries of partitions that this node has given up, or votes for again."""
+        without_votes = self._acceptor.without_votes
+        for partition in (self._recoveries.keys() | self._begun.keys()) - without_votes:
+            self._recoveries.pop(partition, None)
+            self._begun.pop(partition, None)  # the slot's next owner may vote with that id
+        self._accepts_loss &= without_votes  # a later loss needs the operator's consent again
+
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         """Accept data loss in `partitions`: recover lost Paxos state from whatever copies remain.
 
@@ -157,12 +165,9 @@ class VoteRecovery:
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if not self._id:
             return []
-        without_votes = self._acceptor.without_votes
-        for partition in self._recoveries.keys() - without_votes:
-            del self._recoveries[partition]
-        self._accepts_loss &= without_votes  # a later loss needs the operator's consent again
+        self.drop_ended()
         out: list[Effect] = []
-        due = sorted(without_votes - self._recoveries.keys())
+        due = sorted(self._acceptor.without_votes - self._recoveries.keys())
         for partition in due[: max(0, MAX_RECOVERIES - len(self._recoveries))]:
             out += self._begin(partition, now_ms)
         for partition, recovery in list(self._recoveries.items()):

@@ -88,6 +88,7 @@ class ExactOwner:
     def on_placement(self, placement: Placement) -> list[Effect]:
         self._placement = placement
         out: list[Effect] = [*self.acceptor.on_placement(placement)]
+        self._recovery.drop_ended()
         if placement.ring is not self._ring:
             self._ring = placement.ring
             self._gc.on_ring(placement.ring)

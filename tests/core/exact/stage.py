@@ -98,6 +98,13 @@ class Stage(World):
         if not self.caller.is_done:
             self.now = until
 
+    def go_until_held(self, count: int = 1) -> None:
+        """Run events until `count` messages are held back."""
+        until = self.now + 5000
+        while len(self.held) < count:
+            assert self.now < until, "the messages were not sent"
+            self.go(1)
+
     # ---- operations
 
     def do(
@@ -189,6 +196,14 @@ class Stage(World):
         node.disk[0] = {key: row for key, row in node.disk[0].items() if not key}
         node.unsure.add(0)
         node.start()
+
+    def fail_log(self, number: int) -> None:
+        """Fail the append that a node in `slow_disks` waits for, and make its disk fast again."""
+        node, self.slow_disks = self.nodes[number], self.slow_disks - {number}
+        assert node.log
+        node.log.clear()
+        node.is_syncing = False
+        node.do(node.owner.on_failed(cut_back=True))
 
     def replace(self, old: int, replacement: int, tells: Sequence[int] = ()) -> None:
         """Replace node `old` with `replacement`. Only that and the nodes in `tells` learn of it."""

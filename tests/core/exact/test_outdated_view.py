@@ -8,7 +8,8 @@ from __future__ import annotations
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.effects import Send
-from dynamo_ray.core.messages.paxos import RecoverRegisters
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
+from dynamo_ray.core.messages.repair import TransferCommitted
 from tests.core.exact.stage import Stage
 
 
@@ -89,3 +90,60 @@ def test_accepted_data_loss_does_not_apply_to_a_later_recovery_of_the_partition(
     assert requests_after(stage, {own: Slot(5, stage.nodes[3].node)}) == []
     requests = requests_after(stage, {own: Slot(6, member.node)})
     assert [one.accepts_loss for one in requests] == [False, False]
+
+
+def test_accepted_data_loss_ends_if_the_partition_leaves_and_returns_between_two_ticks() -> None:
+    stage = written()
+    member = stage.nodes[0]
+    (own,) = member.placement.ring.slots_of(member.node)
+    lose_disks_while_cut_off(stage, 0, 1)
+    assert member.owner.accept_loss([0]) == {0}
+    member.learn(View(slots={own: Slot(5, stage.nodes[3].node)}))
+    requests = requests_after(stage, {own: Slot(6, member.node)})
+    assert [one.accepts_loss for one in requests] == [False, False]
+
+
+def test_recovery_ends_if_the_node_learns_that_it_has_only_inherited_the_slot() -> None:
+    """The owners stay the same, but the slot is not the node's until it has published it."""
+    stage = written()
+    transfer(stage, 0, 3)
+    stage.is_quiet = True
+    stage.nodes[3].stop(0)
+    stage.replace(3, 0, tells=[1, 2])
+    stage.holds = lambda source, target, message: isinstance(message, RecoveredRegisters)
+    stage.lose_disk(0)
+    stage.go_until_held(2)
+    stage.nodes[0].learn(stage.nodes[1].placement.view)
+    stage.release()
+    stage.go(3000)
+    assert stage.lacking() == ""
+
+
+def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted_with_it() -> None:
+    stage = written()
+    member = stage.nodes[0]
+    (own,) = member.placement.ring.slots_of(member.node)
+    stage.holds = lambda source, target, message: isinstance(message, RecoveredRegisters)
+    stage.damage(0)
+    stage.go_until_held(2)
+    stage.slow_disks = {0}
+    stage.release()
+    # The target gets the recovered votes. The source fails to log them, and recovers again.
+    held_back = TransferCommitted | RecoveredRegisters
+    stage.holds = lambda source, target, message: isinstance(message, held_back)
+    stage.move(own, 3, 0)
+    member.look_after_slots()
+    stage.go_until_held()
+    stage.fail_log(0)
+    stage.go_until_held(3)
+    del stage.held[1:]
+    stage.release()
+    stage.go(1000)
+    voted_as = acceptor_id_of(stage.nodes[3].owner.acceptor.voting[0], own)
+    # The target loses the votes, and returns the slot without them.
+    stage.only(0, 3)
+    stage.damage(3)
+    transfer(stage, 3, 0)
+    stage.only()
+    stage.go(2000)
+    assert acceptor_id_of(member.owner.acceptor.voting[0], own) > voted_as
