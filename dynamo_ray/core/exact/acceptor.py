@@ -209,7 +209,7 @@ class Acceptor:
 
     def store(self, partition: int, meta: PartitionMeta) -> Row:
         if self.spare and meta.voting_as != self.meta(partition).voting_as:
-            self.spare.discard(partition)  # the registers were deleted, or a transfer replaces them
+            self.spare.discard(partition)  # the registers were deleted
         self.metadata[partition] = meta
         self._update_votes(partition)
         return partition, META_KEY, meta.to_bytes()

@@ -16,12 +16,17 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
-from dynamo_ray.core.messages.effects import Effect, ReplyTo
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100
+KEEPS_SPARE = Refused(
+    Code.NOT_READY,
+    "this node keeps a backup of the partition's exact keys until their owner can vote;"
+    " try again later",
+)
 
 
 class VoteTransfer:
@@ -88,6 +93,8 @@ def on_transfer_registers(
     `slot` identifies the replica, `generation` is its new ownership version, and `copies` is N.
     """
     partition = page.partition
+    if partition in acceptor.spare:  # it may be the only copy, and a transfer would overwrite it
+        return [Reply(to, KEEPS_SPARE)]
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:

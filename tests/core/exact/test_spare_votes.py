@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.exact import gc
-from dynamo_ray.core.messages.exact import Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
+from dynamo_ray.core.messages.paxos import RecoveredRegisters
 from dynamo_ray.core.messages.repair import TransferCommitted
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.stage import Stage, is_last_page
@@ -149,3 +150,43 @@ def test_replacement_node_does_not_recover_stale_values_left_by_an_unfinished_tr
     stage.replace(0, 2)
     stage.go(5000)
     assert 1 in holders(stage) and stage.get(2) is None
+
+
+def test_transfer_from_an_owner_without_votes_does_not_overwrite_the_only_copy() -> None:
+    stage = committed()
+    stage.lose_disk(1)
+    stage.nodes[2].stop(0)  # delays the recovery
+    stage.release()
+    stage.move(0, to=0, by=1)
+    stage.go(2000)
+    stage.nodes[2].start()
+    stage.go(5000)
+    stage.caller.placement = stage.nodes[0].placement
+    assert stage.get(0) == b"value"
+
+
+def test_late_reply_about_an_earlier_transfer_does_not_delete_the_copy_of_a_later_one() -> None:
+    stage = committed()
+    stage.release()
+    stage.holds = lambda source, target, message: isinstance(message, RecoveredRegisters)
+    stage.go_until_held()
+    late = stage.held.pop()
+    stage.move(0, to=0, by=1)
+    stage.nodes[1].look_after_slots()
+    stage.go(20)
+    owner = int(stage.nodes[1].placement.ring.slots[0][4:])
+    stage.caller.placement = stage.nodes[owner].placement
+    assert stage.put(owner, b"later") is Outcome.DONE
+    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
+    stage.move(0, to=2, by=0)
+    stage.nodes[0].look_after_slots()
+    stage.go(20)
+    stage.lose_disk(2)
+    stage.only(0, 1)
+    stage.release()
+    stage.held.append(late)
+    stage.release()
+    stage.only()
+    stage.go(5000)
+    stage.caller.placement = stage.nodes[0].placement
+    assert stage.get(int(stage.caller.placement.ring.slots[0][4:])) == b"later"
