@@ -87,6 +87,16 @@ class Recovery:
             if not is_behind and watermark.merged(own) == watermark:
                 self.add_page(*spare)
 
+    def removed_below(self, own: Watermark) -> bytes:
+        """Return the ballot below which this node's keys were deleted if the spares lack them.
+
+        Only a complete copy whose watermark is ahead of this node's (`own`) shows that.
+        """
+        metas = [decode_meta(page.meta) for *_, page in self.spares]
+        complete = [meta.watermark for meta in metas if meta.voting_as]
+        ahead = [one.promised for one in complete if own != one == one.merged(own)]
+        return max(ahead, default=NO_BALLOT)
+
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
@@ -288,10 +298,12 @@ class VoteRecovery:
         assert self._may_lose(partition)
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
-        keys = [key for key in own if key != META_KEY]
         meta = self._acceptor.meta(partition)
-        page = RecoveredRegisters(keys, [own[key] for key in keys], meta.to_bytes(), b"", True)
         recovery.add_current_spares(meta.watermark)
+        least = recovery.removed_below(meta.watermark)
+        keys = [key for key in own if key != META_KEY]
+        keys = [key for key in keys if key in recovery.registers or accepted_in(own[key]) >= least]
+        page = RecoveredRegisters(keys, [own[key] for key in keys], meta.to_bytes(), b"", True)
         recovery.add_page(self._me, b"", page)
         recovery.drop_removed()
         assert recovery.meta is not None

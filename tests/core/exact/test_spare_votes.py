@@ -190,3 +190,22 @@ def test_late_reply_about_an_earlier_transfer_does_not_delete_the_copy_of_a_late
     stage.go(5000)
     stage.caller.placement = stage.nodes[0].placement
     assert stage.get(int(stage.caller.placement.ring.slots[0][4:])) == b"later"
+
+
+def test_outdated_copy_of_the_recovering_node_does_not_revive_a_deleted_key(monkeypatch) -> None:
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
+    stage = committed()
+    stage.release()
+    stage.nodes[0].stop(0)
+    stage.go(500)
+    stage.do(1, Kind.DELETE)
+    stage.go(4000)
+    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
+    stage.move(0, to=2, by=1)
+    stage.go_until_held()
+    stage.nodes[2].stop(0)
+    stage.release()
+    stage.nodes[0].start()
+    stage.replace(2, 0)
+    stage.go(5000)
+    assert stage.get(0) is None
