@@ -207,6 +207,10 @@ class Acceptor:
                 rows.append(self.store(partition, meta._replace(voting_as=b"")))
         return [self.registers.put(rows)] if rows else []
 
+    def end_doubt(self, partition: int) -> None:
+        """Undo `stop_voting` for later votes. The doubted ones must be gone from the disk."""
+        self._invalidated.pop(partition, None)
+
     def store(self, partition: int, meta: PartitionMeta) -> Row:
         if self.spare and meta.voting_as != self.meta(partition).voting_as:
             self.spare.discard(partition)  # the registers were deleted

@@ -101,6 +101,8 @@ def on_transfer_registers(
         meta = PartitionMeta(meta.acceptor_ids)
         rows += acceptor.deletions(partition, keep=incoming)
         rows.append(acceptor.store(partition, meta))
+    else:  # the first page is fsynced, so no rollback can restore the earlier votes
+        acceptor.end_doubt(partition)
     rows += [(partition, key, register) for key, register in incoming.items()]
     if page.meta:
         received = decode_meta(page.meta)

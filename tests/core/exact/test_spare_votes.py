@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.ballots import initial_acceptor_ids
 from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.core.messages.paxos import RecoveredRegisters
 from dynamo_ray.core.messages.repair import TransferCommitted
@@ -209,3 +210,15 @@ def test_outdated_copy_of_the_recovering_node_does_not_revive_a_deleted_key(monk
     stage.replace(2, 0)
     stage.go(5000)
     assert stage.get(0) is None
+
+
+def test_votes_that_are_transferred_again_after_damage_stay_valid_if_the_log_fails() -> None:
+    stage = committed()
+    stage.damage(1)
+    stage.held.clear()
+    stage.go_until_held()
+    stage.slow_disks = {1}
+    stage.release()
+    stage.fail_log(1)
+    stage.go(3000)
+    assert stage.nodes[1].owner.acceptor.voting[0] == initial_acceptor_ids(1)
