@@ -147,3 +147,34 @@ def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted
     stage.only()
     stage.go(2000)
     assert acceptor_id_of(member.owner.acceptor.voting[0], own) > voted_as
+
+
+def displaced(*numbers: int) -> Stage:
+    """Return a cluster in which n2 missed transfers, and stored new ids of the former owners."""
+    stage = written()
+    stage.only(0, 1, 3, 4)
+    for number in numbers:
+        transfer(stage, number, number + 3)
+    before = stage.nodes[2].owner.acceptor.voting[0]
+    stage.only(2, *numbers)
+    stage.lose_disk(*numbers)
+    stage.go(1500)
+    assert stage.nodes[2].owner.acceptor.voting[0] > before
+    stage.only()
+    stage.go(3000)
+    stage.get(2)  # spreads the ids
+    stage.go(5000)
+    return stage
+
+
+def test_owner_that_is_displaced_by_a_former_owner_recovers_by_itself() -> None:
+    stage = displaced(0)
+    assert stage.lacking() == "" and stage.get(3) == b"kept"
+
+
+def test_two_displaced_owners_wait_for_the_operator_and_then_lose_no_value() -> None:
+    stage = displaced(0, 1)
+    assert stage.lacking() == "lost"
+    assert [node.owner.accept_loss([0]) for node in stage.nodes[3:]] == [{0}, {0}]
+    stage.go(3000)
+    assert stage.lacking() == "" and stage.get(3) == b"kept"
