@@ -66,6 +66,7 @@ class _Progress:
     tried: set[bytes] = field(default_factory=set)
     until: float = 0.0
     node: bytes = b""
+    request: Copy | None = None  # the latest request
     after: bytes = b""
     complete: bool = True
     is_last: bool = False
@@ -85,6 +86,8 @@ class Rebuild:
         self._progress: dict[int, _Progress] = {}
         self._waiting: deque[int] = deque()
         self._in_flight = 0
+        # A merge's result names only its partition, so a restarted rebuild must wait for it.
+        self._merging: set[int] = set()
         self._max_parallel = MAX_PARALLEL
         self._unreachable: frozenset[bytes] = frozenset()
         self._now = 0.0
@@ -116,10 +119,9 @@ class Rebuild:
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
-        for partition, current in list(self._progress.items()):
+        for partition in list(self._progress):
             if before.owners(partition) != ring.owners(partition):
-                del self._progress[partition]
-                self._in_flight -= bool(current.node)
+                self._forget(partition)
 
     def on_page(self, node: bytes, request: Copy, page: Copied) -> list[RebuildEffect]:
         partition, current = request.partition, self._current(node, request)
@@ -134,6 +136,7 @@ class Rebuild:
         if not page.keys:
             return self.on_merged(partition, True)
         current.after = page.keys[-1]
+        self._merging.add(partition)
         rows = [partition] * len(page.keys)
         return [MergeLocally(partition, Merge(page.keys, rows, page.states))]
 
@@ -144,6 +147,7 @@ class Rebuild:
     def on_merged(self, partition: int, is_merged: bool) -> list[RebuildEffect]:
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
+        self._merging.discard(partition)
         current = self._progress.get(partition)
         if current is None or not current.node:
             return []
@@ -155,8 +159,13 @@ class Rebuild:
 
     def on_recorded(self) -> None:
         for partition in self._recording:
-            self._progress.pop(partition, None)
+            self._forget(partition)  # a ring change may have restarted its rebuild
         self._recording = frozenset()
+
+    def _forget(self, partition: int) -> None:
+        current = self._progress.pop(partition, None)
+        if current is not None and current.node:
+            self._in_flight -= 1
 
     def _on_fsynced(self, is_merged: bool) -> list[RebuildEffect]:
         assert self._recording
@@ -167,7 +176,8 @@ class Rebuild:
 
     def _current(self, node: bytes, request: Copy) -> _Progress | None:
         current = self._progress.get(request.partition)
-        is_it = current is not None and (current.node, current.after) == (node, request.after)
+        # An attempt that a ring change has ended may have sent an equal request.
+        is_it = current is not None and current.node == node and current.request is request
         return current if is_it else None
 
     def _continue(self, partition: int, current: _Progress) -> list[RebuildEffect]:
@@ -196,12 +206,13 @@ class Rebuild:
         return []
 
     def _request(self, node: bytes, partition: int, after: bytes) -> RequestCopy:
-        return RequestCopy(node, Copy(partition, after), self._ring.epoch_of(partition))
+        request = self._progress[partition].request = Copy(partition, after)
+        return RequestCopy(node, request, self._ring.epoch_of(partition))
 
     def _is_due(self, partition: int) -> bool:
         current = self._progress.get(partition)
         if current is None:
-            return True
+            return partition not in self._merging
         return not current.node and current.until <= self._now and not self._is_enough(partition)
 
     def _is_enough(self, partition: int) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim
@@ -288,3 +290,61 @@ def test_rebuild_finishes_when_the_source_replica_returns_no_more_keys() -> None
     assert world.rebuild.on_page(asked.node, asked.message, Copied([], [], 0, True)) == []
     world.tick()
     assert not world.doubted
+
+
+def reorder_owners(world: World) -> None:
+    """Change the owner list of partition 0, which restarts its rebuild."""
+    first, second, *rest = world.ring.slots
+    world.rebuild.on_ring(replace(world.ring, slots=(second, first, *rest)))
+
+
+def test_late_result_of_an_earlier_merge_does_not_complete_a_restarted_rebuild() -> None:
+    """The log is slow. It stores a page from before the restart, and fails for any later one."""
+    world = World(n=2, w=2)
+    world.held[world.others[0]] = {b"a": b"v", b"b": b"v", b"c": b"v"}
+    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
+    (earlier,) = world.perform(asked)
+    reorder_owners(world)
+    world.page = 4
+    again = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
+    later = [merge for request in again for merge in world.perform(request)]
+    world.perform(earlier)
+    for _ in later:
+        world.rebuild.on_merged(0, False)
+    world.tick()
+    world.tick()
+    assert not world.doubted and world.taken == world.held[world.others[0]]
+
+
+def test_late_page_of_an_earlier_attempt_does_not_complete_a_restarted_rebuild() -> None:
+    """Otherwise two merges are pending, and the first one's success counts for the last page."""
+    world = World(n=2, w=2)
+    world.held[world.others[0]] = {b"a": b"v", b"b": b"v", b"c": b"v"}
+    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
+    (merge,) = world.perform(asked)
+    (delayed,) = world.perform(merge)
+    reorder_owners(world)
+    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
+    (merge,) = world.perform(asked)
+    later = world.perform(delayed)
+    for request in world.perform(merge):
+        later += world.perform(request)
+    for _ in later:
+        world.rebuild.on_merged(0, False)
+    world.tick(seconds=2 * PAUSE_S)
+    world.tick()
+    assert not world.doubted and world.taken == world.held[world.others[0]]
+
+
+def test_rebuild_goes_on_if_owners_change_while_a_finished_partition_is_recorded() -> None:
+    """The restarted request must not take up the only place that a busy node has for ever."""
+    world = World(n=2, w=2)
+    world.tick()
+    (probe,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0, False)
+    (record,) = world.perform(probe)
+    reorder_owners(world)
+    (restarted,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.1, False)
+    world.perform(record)
+    world.perform(restarted)
+    (asked,) = world.rebuild.on_tick(frozenset({1}), world.owned, NOBODY, 2.2, False)
+    assert isinstance(asked, RequestCopy) and asked.message.partition == 1
