@@ -59,6 +59,7 @@ class TransferTarget:
         self._granted = dict(granted)  # partition -> (slot, generation) promised to a source
         self._sessions: dict[int, TransferSession] = {}
         self._committed: dict[int, bytes] = {}  # partition -> token of the last commit in this run
+        self._offered: set[int] = set()  # partitions offered since this node last owned them
         self._placement: Placement | None = None
         self._tokens = 0
         self._now_ms = 0
@@ -66,6 +67,7 @@ class TransferTarget:
 
     def on_placement(self, placement: Placement) -> None:
         self._placement, view = placement, placement.view
+        self._offered -= self._replica.owned
         if self._granted:
             slots, copies = placement.inherited(self._replica.node), placement.ring.copies
             inherited = {slot // copies for slot in slots}
@@ -109,6 +111,7 @@ class TransferTarget:
         refused = self._refused(message) if self._replica.dots.begun else LOG_NOT_READY
         if refused is not None:
             return [Reply(to, refused)]
+        self._offered.add(message.partition)
         self._tokens += 1
         token = self._replica.dots.prefix + self._tokens.to_bytes(4, "big")
         self._sessions[message.partition] = TransferSession(
@@ -215,6 +218,8 @@ class TransferTarget:
             self._keep_for_owners(partition, key, state, changes)
 
     def _was_given_away(self, partition: int) -> bool:
+        if partition in self._offered:  # the confirmation does not cover data received since
+            return False
         # If the target has been replaced since, its copies may be lost.
         to, placement = self._replica.transferred_to.get(partition), self._placement
         return to is not None and placement is not None and not placement.view.removals.get(to)

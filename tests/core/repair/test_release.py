@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.repair import CommitTransfer
-from tests.core.transfers import ALONE, A, B, C, World, keys, transfer_request
+from tests.core.transfers import ALONE, A, B, C, D, World, keys, transfer_request
 
 
 def published() -> World:
@@ -51,3 +53,33 @@ def test_transfer_source_that_restarts_resends_the_partition_to_a_target_that_lo
     at.start(B)
     at.run()
     assert at.held(B) == keys(3) and at.held(A) == {}
+
+
+@pytest.mark.parametrize("is_confirmed_late", [False, True])
+def test_confirmation_of_an_earlier_transfer_does_not_delete_data_received_since(
+    is_confirmed_late: bool,
+) -> None:
+    """The slot goes from A to B to C. C dies while returning it, so A has the only copy."""
+    at = published()
+
+    def move(generation: int, target: bytes) -> None:
+        for node in at.nodes:
+            at.learn(node, View(transfer_requests={0: transfer_request(target, generation)}))
+        for _ in range(10):
+            at.tick(B, C, *([] if is_confirmed_late else [A]))
+            at.tell()
+
+    move(1, C)
+    assert at.owners() == {C}
+    at.put(C, b"new")
+    written = dict(at.held(C))
+    at.slow = {C}  # C never announces the next owner
+    move(2, A)
+    assert at.held(A) == written and at.granted[A] == {0: (0, 3)}
+    at.away = frozenset({C})
+    at.tick(A)
+    at.learn(D, View(removals={C: D}))
+    for _ in range(10):
+        at.tell(A, B, D)
+        at.tick(A, B, D)
+    assert at.held(D) == written and at.held(A) == {}
