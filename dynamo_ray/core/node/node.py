@@ -361,6 +361,7 @@ class Node:
         that made the changes are refused. If not, they are answered with "outcome unknown".
         """
         self._unlogged.on_append_failed()
+        self.target.on_append_failed()
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
         answers = self._release() if self._answers_at_once else []
         failed = [reply for reply in self._waiting if reply.after > self._appended]

@@ -96,6 +96,11 @@ class TransferTarget:
         if session is not None:
             session.active_ms = now_ms
 
+    def on_append_failed(self) -> None:
+        """End the incoming transfers, so that their sources must compare the data again."""
+        # A Merkle tree may still include undone writes, which the source would then not send.
+        self._sessions.clear()
+
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
         """Look up the incoming transfer of `partition` whose session id is `token`.
 

@@ -17,6 +17,8 @@ from dynamo_ray.core.messages.repair import (
     TransferCommitted,
 )
 from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS
+from dynamo_ray.core.replica import forest
+from tests.core.histories import incarnation
 from tests.core.transfers import (
     ALONE,
     CLIENT,
@@ -192,6 +194,40 @@ def test_transfer_begun_before_the_targets_first_timer_tick_does_not_time_out_at
     token = offered(at, B)
     at.tick(B)
     assert at.held(B) == keys(3) and at.ask(B, commit(FIRST, token)) == TransferCommitted()
+
+
+def test_write_that_the_target_rolls_back_during_the_last_comparison_is_sent_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The target's Merkle tree still includes the write, so the two copies look equal."""
+    at = World(SHARED, {A: [keys(3)], B: [keys(3)]}, transfer_requests={0: transfer_request(C)})
+    at.away = frozenset({B})
+    source, target = at.nodes[A], at.nodes[C]
+    states: list[bytes] = []
+
+    def write_before_closing(message: Any) -> None:
+        if isinstance(message, Merge) and not at.held(C):
+            (state,) = at.put(A, b"new").states  # W = 1, so this is acknowledged
+            states.append(state)
+        elif isinstance(message, Compare) and states:
+            at.stalled = {C}
+            at.ask(C, Merge([b"new"], [0], [states.pop()], B))
+
+    # As in a large partition, hashing takes several steps.
+    monkeypatch.setattr(forest, "COST_PER_STEP", 1)
+    at.on_sent = write_before_closing
+    while not at.stalled:
+        at.tick()
+    assert source.source.closed
+    for _ in range(10):
+        at.tick(C, passed_ms=0)
+    at._waiting[C].clear()
+    at.advance(C)
+    at.perform(C, target.on_append_failed())
+    target.on_incarnation(incarnation(99))
+    assert b"new" not in at.held(C)
+    at.run(100)
+    assert at.owners() == {C} and b"new" in at.held(C)
 
 
 # Leftover copies.
