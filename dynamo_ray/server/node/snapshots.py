@@ -54,7 +54,7 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotScheduler:
-    """Starts a log's snapshots and its truncation, and pauses each of them after a failure."""
+    """Starts a log's snapshots and its truncation when due, and retries them after a failure."""
 
     def __init__(
         self, held: SnapshotSource, writer: Writer[Any], truncate: Callable[[], Awaitable[object]]
@@ -69,7 +69,7 @@ class SnapshotScheduler:
         self._held, self._writer, self._truncate = held, writer, truncate
         self._tasks: list[asyncio.Task[Any]] = []
         # The pauses are separate, because a deletion may free the space that a snapshot lacked.
-        self._snapshot_at = self._truncate_at = 0.0
+        self._snapshot_at = self._urgent_snapshot_at = self._truncate_at = 0.0
         self._failures = 0  # of snapshots, since the last one that succeeded
 
     def is_tight(self) -> bool:
@@ -79,7 +79,8 @@ class SnapshotScheduler:
         if self._tasks:
             return
         now = runtime.monotonic()
-        if now >= self._snapshot_at and log.wants_snapshot(self.space):
+        retry_at = self._urgent_snapshot_at if self.is_tight() else self._snapshot_at
+        if log.wants_snapshot(self.space) and now >= retry_at:
             self.take(log)
         elif now < self._truncate_at:
             return
@@ -111,12 +112,14 @@ class SnapshotScheduler:
         return task
 
     def _finish(self, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]) -> None:
-        written = {"problem": CANCELLED} if done.cancelled() or done.exception() else done.result()
+        error = CANCELLED if done.cancelled() else done.exception()
+        written = done.result() if error is None else {"problem": str(error)}
         if "problem" not in written:
             self.last, self._failures = written, 0
+            self._snapshot_at = self._urgent_snapshot_at = 0.0
         elif not done.cancelled():
-            # Each attempt begins a log segment, so the pause grows, unless space is running out.
-            self._snapshot_at = _retry_time(0 if self.is_tight() else self._failures)
+            # Each attempt may begin a log segment, so the pause grows, unless space runs low.
+            self._snapshot_at, self._urgent_snapshot_at = _retry_time(self._failures), _retry_time()
             self._failures += 1
         self.running = None
         self._result.set_result(written)

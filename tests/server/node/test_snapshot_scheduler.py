@@ -100,6 +100,28 @@ def test_failed_periodic_snapshot_is_retried_with_growing_pauses(tmp_path, monke
     run(scenario())
 
 
+@pytest.mark.parametrize("event", ["low disk space", "a successful snapshot"])
+def test_long_pause_after_many_failed_snapshots_ends_early(tmp_path, monkeypatch, event):
+    monkeypatch.setattr(snapshots, "LONGEST_RETRY_S", 8 * RETRY_S)
+
+    async def scenario() -> None:
+        async with watched("ordinary", tmp_path, monkeypatch) as one:
+            monkeypatch.setattr(one.log, "space", lambda *_: None)
+            one.failing = {"begin_snapshot": ValueError}
+            for _ in range(20):
+                assert (await one.node.snapshot())["problem"] == "the test says so"
+            await until(lambda: len(one.snapshots) == 21, 13 * RETRY_S)  # the pause has a limit
+            one.failing = {}
+            if event == "low disk space":
+                monkeypatch.setattr(one.log, "space", one._space)
+            else:
+                await one.node.snapshot()
+                one.log._needs_snapshot = True
+            await until(lambda: not one.log.is_snapshot_overdue, 2 * RETRY_S)
+
+    run(scenario())
+
+
 @both_logs
 def test_failed_deletion_is_retried_after_a_random_pause(tmp_path, monkeypatch, kind):
     async def scenario() -> None:
