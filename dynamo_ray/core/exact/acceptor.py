@@ -208,7 +208,7 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def end_doubt(self, partition: int) -> None:
-        """Undo `stop_voting` for later votes. The doubted ones must be gone from the disk."""
+        """Forget which votes `stop_voting` revoked. They must already be gone from the disk."""
         self._invalidated.pop(partition, None)
 
     def store(self, partition: int, meta: PartitionMeta) -> Row:

@@ -74,28 +74,25 @@ class Recovery:
         self._first_cutoffs: dict[bytes, bytes] = {}
         self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
-    def add_current_spares(self, own: Watermark) -> None:
+    def add_current_spares(self, own: Watermark) -> bytes:
         """Recover a partition's Paxos state from the copies that other nodes kept after transfers.
 
         Such copies are used only with replication factor 1, where there is no other replica to ask.
         Outdated copies are skipped, as they could revive deleted keys. A copy is outdated if its
         garbage collection watermark is behind another copy's, or behind this node's (`own`).
+
+        Returns a ballot. This node's keys below it were deleted, unless an added copy has them.
         """
-        watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
-        for watermark, spare in zip(watermarks, self.spares, strict=True):
+        metas, removed_below = [decode_meta(page.meta) for *_, page in self.spares], NO_BALLOT
+        watermarks = [meta.watermark for meta in metas]
+        for meta, spare in zip(metas, self.spares, strict=True):
+            watermark = meta.watermark
             is_behind = any(watermark != other == watermark.merged(other) for other in watermarks)
             if not is_behind and watermark.merged(own) == watermark:
                 self.add_page(*spare)
-
-    def removed_below(self, own: Watermark) -> bytes:
-        """Return the ballot below which this node's keys were deleted if the spares lack them.
-
-        Only a complete copy whose watermark is ahead of this node's (`own`) shows that.
-        """
-        metas = [decode_meta(page.meta) for *_, page in self.spares]
-        complete = [meta.watermark for meta in metas if meta.voting_as]
-        ahead = [one.promised for one in complete if own != one == one.merged(own)]
-        return max(ahead, default=NO_BALLOT)
+                if meta.voting_as and watermark != own:  # it is complete, and has later deletions
+                    removed_below = max(removed_below, watermark.promised)
+        return removed_below
 
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
@@ -136,6 +133,8 @@ class VoteRecovery:
         self._recoveries: dict[int, Recovery] = {}
         self._begun: dict[int, tuple[int, bytes]] = {}
         """By partition, the acceptor's index and new id in a recovery that has not finished."""
+        self._last_used: dict[tuple[int, int], bytes] = {}
+        """By partition and index, the acceptor id of the last recovery that finished."""
         self._id = b""
         self._accepts_loss: set[int] = set()
 
@@ -234,7 +233,7 @@ class VoteRecovery:
         """Send the next batch of this node's Paxos state to an acceptor that has lost its own."""
         # The reply waits until the sender's new id is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
-        if not acceptor.votes_for(partition) and not message.accepts_loss:
+        if not (acceptor.votes_for(partition) or message.accepts_loss or self._is_whole(partition)):
             return [*acceptor.registers.reply_after_all(to, VOTES_MISSING)]
         rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
         out: list[Effect] = [acceptor.registers.put(rows)] if rows else []
@@ -247,6 +246,11 @@ class VoteRecovery:
             keys, registers, is_last = self._page(partition, message.after)
             reply = RecoveredRegisters(keys, registers, meta.to_bytes(), b"", is_last)
         return [*out, *acceptor.registers.reply_after_all(to, reply)]
+
+    def _is_whole(self, partition: int) -> bool:
+        """Return whether N = 1 and this node has all votes, even if its log is failing."""
+        owned, meta = self._acceptor.slot_of(partition), self._acceptor.effective_meta(partition)
+        return self._ring.copies == 1 and owned is not None and meta.holds(*owned, 0)
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
         stored = self._acceptor.registers.maps[partition]
@@ -267,7 +271,9 @@ class VoteRecovery:
         meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
         acceptor_ids = meta.acceptor_ids
         if (copy, acceptor_id_of(acceptor_ids, copy)) != self._begun.get(partition):
-            acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id)
+            # After a rollback, the stored id is below one that a transfer may have passed on.
+            used = self._last_used.get((partition, copy), b"")
+            acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id, used)
             self._begun[partition] = copy, acceptor_id_of(acceptor_ids, copy)
             yield acceptor.registers.put([acceptor.store(partition, meta._replace(voting_as=b""))])
         self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
@@ -299,8 +305,7 @@ class VoteRecovery:
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         meta = self._acceptor.meta(partition)
-        recovery.add_current_spares(meta.watermark)
-        least = recovery.removed_below(meta.watermark)
+        least = recovery.add_current_spares(meta.watermark)
         keys = [key for key in own if key != META_KEY]
         keys = [key for key in keys if key in recovery.registers or accepted_in(own[key]) >= least]
         page = RecoveredRegisters(keys, [own[key] for key in keys], meta.to_bytes(), b"", True)
@@ -321,7 +326,8 @@ class VoteRecovery:
         assert self._may_lose(partition) or len(recovery.copied) >= self.needed
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and recovery.meta is not None
-        acceptor_id = acceptor_id_of(recovery.acceptor_ids, owned[0] % self._ring.copies)
+        copy = owned[0] % self._ring.copies
+        self._last_used[partition, copy] = acceptor_id = acceptor_id_of(recovery.acceptor_ids, copy)
         voting_as = encode_voting_as(*owned, acceptor_id)
         watermark, cutoff = recovery.meta.watermark, recovery.meta.cutoff
         meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)

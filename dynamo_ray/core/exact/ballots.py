@@ -45,13 +45,13 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
     return one if both == one else both
 
 
-def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes) -> bytes:
+def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes, used: bytes = b"") -> bytes:
     """Return `ids` with a new id for the `index`-th Paxos acceptor, which has lost its state.
 
-    Ballots begin with the acceptor ids. The new id is greater than the old one, so that new ballots
-    outrank those from before the loss. `suffix` is 8 bytes that make the id unique.
+    Ballots begin with the acceptor ids. The new id is greater than the old one and than `used`, so
+    that new ballots outrank those from before the loss. `suffix` is 8 bytes that make it unique.
     """
-    (number,) = NUMBER.unpack_from(acceptor_id_of(ids, index))
+    (number,) = NUMBER.unpack_from(max(acceptor_id_of(ids, index), used))
     start = ACCEPTOR_ID_BYTES * index
     return ids[:start] + NUMBER.pack(number + 1) + suffix + ids[start + ACCEPTOR_ID_BYTES :]
 

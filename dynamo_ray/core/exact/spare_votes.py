@@ -2,7 +2,7 @@
 
 With one replica, an acceptor has no peers to recover from. If either node is lost just as the move
 completes, the other has the only copy. So whichever node ends up without the partition keeps its
-copy as a backup, until the owner is able to vote (see acceptor_recovery.py).
+copy as a backup, until the owner has all votes (see acceptor_recovery.py).
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from dynamo_ray.core.messages.unions import PeerResult
 MAX_LAG_KEYS = 100
 KEEPS_SPARE = Refused(
     Code.NOT_READY,
-    "this node keeps a backup of the partition's exact keys until their owner can vote;"
+    "this node keeps a backup of the partition's exact keys until their owner has them all;"
     " try again later",
 )
 

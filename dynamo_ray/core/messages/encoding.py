@@ -1,7 +1,7 @@
 """Converts messages to the plain fields of a wire frame, and back.
 
 A message is encoded as the fields of its dataclass, in order. Messages from clients are fully
-validated (client_checks.py). Messages from members are trusted, because they hold the secret.
+validated (client_checks.py). Members hold the cluster's secret, so their messages are trusted.
 """
 
 from __future__ import annotations

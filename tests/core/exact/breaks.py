@@ -127,9 +127,7 @@ def _(patch: Any) -> None:
 
 @breaks("a recovering acceptor takes a new id")
 def _(patch: Any) -> None:
-    patch.setattr(
-        acceptor_recovery, "with_new_acceptor_id", lambda acceptor_ids, copy, id_: acceptor_ids
-    )
+    patch.setattr(acceptor_recovery, "with_new_acceptor_id", lambda acceptor_ids, *_: acceptor_ids)
 
 
 @breaks("no two recovering acceptors take the same id")

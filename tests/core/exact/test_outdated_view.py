@@ -5,6 +5,8 @@ It begins to recover their votes, which must not cost the slots' real owners the
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.effects import Send
@@ -119,7 +121,10 @@ def test_recovery_ends_if_the_node_learns_that_it_has_only_inherited_the_slot() 
     assert stage.lacking() == ""
 
 
-def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted_with_it() -> None:
+@pytest.mark.parametrize("returns_by", ["transfer", "replacement"])
+def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted_with_it(
+    returns_by: str,
+) -> None:
     stage = written()
     member = stage.nodes[0]
     (own,) = member.placement.ring.slots_of(member.node)
@@ -140,12 +145,15 @@ def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted
     stage.release()
     stage.go(1000)
     voted_as = acceptor_id_of(stage.nodes[3].owner.acceptor.voting[0], own)
-    # The target loses the votes, and returns the slot without them.
-    stage.only(0, 3)
-    stage.damage(3)
-    transfer(stage, 3, 0)
-    stage.only()
-    stage.go(2000)
+    if returns_by == "transfer":  # the target loses the votes, and returns the slot without them
+        stage.only(0, 3)
+        stage.damage(3)
+        transfer(stage, 3, 0)
+        stage.only()
+    else:
+        stage.nodes[3].stop(0)
+        stage.replace(3, 0, tells=[1, 2])
+    stage.go(4000)
     assert acceptor_id_of(member.owner.acceptor.voting[0], own) > voted_as
 
 
@@ -172,7 +180,7 @@ def test_owner_that_is_displaced_by_a_former_owner_recovers_by_itself() -> None:
     assert stage.lacking() == "" and stage.get(3) == b"kept"
 
 
-def test_two_displaced_owners_wait_for_the_operator_and_then_lose_no_value() -> None:
+def test_two_displaced_owners_wait_for_the_operator_and_then_still_have_the_value() -> None:
     stage = displaced(0, 1)
     assert stage.lacking() == "lost"
     assert [node.owner.accept_loss([0]) for node in stage.nodes[3:]] == [{0}, {0}]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.acceptor_recovery import Recovery
 from dynamo_ray.core.exact.ballots import initial_acceptor_ids
+from dynamo_ray.core.exact.metadata import PartitionMeta, Watermark
 from dynamo_ray.core.messages.exact import Kind, Outcome
-from dynamo_ray.core.messages.paxos import RecoveredRegisters
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, TransferRegisters
 from dynamo_ray.core.messages.repair import TransferCommitted
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.stage import Stage, is_last_page
@@ -222,3 +224,61 @@ def test_votes_that_are_transferred_again_after_damage_stay_valid_if_the_log_fai
     stage.fail_log(1)
     stage.go(3000)
     assert stage.nodes[1].owner.acceptor.voting[0] == initial_acceptor_ids(1)
+
+
+def test_partition_moves_back_from_an_owner_whose_disk_is_full() -> None:
+    stage = committed()
+    stage.nodes[1].is_log_shut, stage.nodes[1].left = True, []
+    stage.release()
+    stage.go(1000)
+    stage.move(0, to=0, by=1)
+    stage.go(5000)
+    stage.caller.placement = stage.nodes[0].placement
+    assert stage.get(0) == b"value"
+
+
+@pytest.mark.parametrize(
+    ("spares", "removed_below"),
+    [
+        pytest.param([(b"2", True)], b"2", id="complete and ahead"),
+        pytest.param([(b"1", True)], b"", id="not ahead"),
+        pytest.param([(b"2", False)], b"", id="incomplete"),
+        pytest.param([(b"2", True), (b"3", False)], b"", id="skipped as outdated"),
+    ],
+)
+def test_only_a_merged_complete_and_newer_copy_shows_which_keys_were_deleted(spares, removed_below):
+    ids = initial_acceptor_ids(1)
+    recovery = Recovery(ids, 0)
+    for promised, is_complete in spares:
+        meta = PartitionMeta(ids, b"voting" if is_complete else b"", Watermark(promised))
+        page = RecoveredRegisters([], [], meta.to_bytes(), b"", True)
+        recovery.spares.append((promised, b"", page))
+    assert recovery.add_current_spares(Watermark(b"1")) == removed_below
+
+
+@pytest.mark.parametrize("is_in_spare", [True, False])
+def test_recovering_node_keeps_its_write_that_a_copy_cannot_show_to_be_deleted(is_in_spare) -> None:
+    """The copy has an older value of the key, or lacks it but has removed only older tombstones."""
+    stage = Stage(1)
+    stage.put(0, b"older")
+    owner = stage.nodes[0].owner
+    older = owner.registers.maps[0][b"k"]
+    stage.put(0, b"value")
+    promised, accepted, _ = owner.acceptor.register(0, b"k")
+    meta = owner.acceptor.meta(0)
+    spare = meta._replace(watermark=Watermark(promised if is_in_spare else accepted))
+    rows = ([b"k"], [older]) if is_in_spare else ([], [])
+    recovery = owner._recovery._recoveries[0] = Recovery(meta.acceptor_ids, 0)
+    recovery.spares.append((b"other", b"", RecoveredRegisters(*rows, spare.to_bytes(), b"", True)))
+    owner._recovery._recover_with_loss(0, recovery)
+    assert owner.acceptor.register(0, b"k").content.endswith(b"value")
+
+
+def test_damaged_votes_stay_invalid_if_the_first_page_of_a_transfer_is_rolled_back() -> None:
+    stage = Stage(1)
+    stage.put(0, b"value")
+    owner = stage.nodes[0].owner
+    owner.acceptor.stop_voting([0])
+    owner.on_transfer_registers(print, TransferRegisters(0, b"token", True, [], [], b""), 0, 1)
+    owner.on_failed(cut_back=True)
+    assert not owner.acceptor.meta(0).voting_as
