@@ -348,3 +348,13 @@ def test_rebuild_goes_on_if_owners_change_while_a_finished_partition_is_recorded
     world.perform(restarted)
     (asked,) = world.rebuild.on_tick(frozenset({1}), world.owned, NOBODY, 2.2, False)
     assert isinstance(asked, RequestCopy) and asked.message.partition == 1
+
+
+def test_page_for_an_equal_request_of_an_earlier_attempt_is_ignored() -> None:
+    world = World(n=2, w=2)
+    world.held[world.others[0]] = {b"a": b"v"}
+    (delayed,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
+    reorder_owners(world)
+    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
+    assert asked.message == delayed.message
+    assert world.perform(delayed) == [] and world.perform(asked)

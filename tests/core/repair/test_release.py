@@ -83,3 +83,14 @@ def test_confirmation_of_an_earlier_transfer_does_not_delete_data_received_since
         at.tell(A, B, D)
         at.tick(A, B, D)
     assert at.held(D) == written and at.held(A) == {}
+
+
+def test_partition_that_was_received_and_passed_on_is_deleted_without_being_sent_again() -> None:
+    at = published()
+    at.run()
+    for node in at.nodes:
+        at.learn(node, View(transfer_requests={0: transfer_request(C, 1)}))
+    at.run()
+    assert at.held(C) == keys(3) and at.held(B) == {}
+    last_commit = len(at.kinds) - at.kinds[::-1].index("CommitTransfer")
+    assert "Merge" not in at.kinds[last_commit:]
