@@ -113,7 +113,7 @@ class SnapshotScheduler:
 
     def _finish(self, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]) -> None:
         error = CANCELLED if done.cancelled() else done.exception()
-        written = done.result() if error is None else {"problem": str(error)}
+        written = done.result() if error is None else {"problem": str(error) or repr(error)}
         if "problem" not in written:
             self.last, self._failures = written, 0
             self._snapshot_at = self._urgent_snapshot_at = 0.0
