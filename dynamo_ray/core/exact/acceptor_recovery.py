@@ -81,7 +81,7 @@ class Recovery:
         Outdated copies are skipped, as they could revive deleted keys. A copy is outdated if its
         garbage collection watermark is behind another copy's, or behind this node's (`own`).
 
-        Returns a ballot. This node's keys below it were deleted, unless an added copy has them.
+        Returns a ballot. Keys last accepted below it were deleted, unless an added copy has them.
         """
         metas, removed_below = [decode_meta(page.meta) for *_, page in self.spares], NO_BALLOT
         watermarks = [meta.watermark for meta in metas]
@@ -133,8 +133,8 @@ class VoteRecovery:
         self._recoveries: dict[int, Recovery] = {}
         self._begun: dict[int, tuple[int, bytes]] = {}
         """By partition, the acceptor's index and new id in a recovery that has not finished."""
-        self._last_used: dict[tuple[int, int], bytes] = {}
-        """By partition and index, the acceptor id of the last recovery that finished."""
+        self._used: dict[int, dict[int, bytes]] = {}
+        """By slot and generation, the acceptor id of the last recovery that finished."""
         self._id = b""
         self._accepts_loss: set[int] = set()
 
@@ -233,7 +233,8 @@ class VoteRecovery:
         """Send the next batch of this node's Paxos state to an acceptor that has lost its own."""
         # The reply waits until the sender's new id is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
-        if not (acceptor.votes_for(partition) or message.accepts_loss or self._is_whole(partition)):
+        has_votes = acceptor.votes_for(partition) or self._is_sole_holder(partition)
+        if not has_votes and not message.accepts_loss:
             return [*acceptor.registers.reply_after_all(to, VOTES_MISSING)]
         rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
         out: list[Effect] = [acceptor.registers.put(rows)] if rows else []
@@ -247,8 +248,8 @@ class VoteRecovery:
             reply = RecoveredRegisters(keys, registers, meta.to_bytes(), b"", is_last)
         return [*out, *acceptor.registers.reply_after_all(to, reply)]
 
-    def _is_whole(self, partition: int) -> bool:
-        """Return whether N = 1 and this node has all votes, even if its log is failing."""
+    def _is_sole_holder(self, partition: int) -> bool:
+        """Return whether N = 1 and this node has all votes, even if it cannot vote now."""
         owned, meta = self._acceptor.slot_of(partition), self._acceptor.effective_meta(partition)
         return self._ring.copies == 1 and owned is not None and meta.holds(*owned, 0)
 
@@ -272,7 +273,9 @@ class VoteRecovery:
         acceptor_ids = meta.acceptor_ids
         if (copy, acceptor_id_of(acceptor_ids, copy)) != self._begun.get(partition):
             # After a rollback, the stored id is below one that a transfer may have passed on.
-            used = self._last_used.get((partition, copy), b"")
+            # Within a generation the id is reused, or a failing log would raise it without end.
+            by_generation = self._used.get(owned[0], {})
+            used = max((id_ for at, id_ in by_generation.items() if at != owned[1]), default=b"")
             acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id, used)
             self._begun[partition] = copy, acceptor_id_of(acceptor_ids, copy)
             yield acceptor.registers.put([acceptor.store(partition, meta._replace(voting_as=b""))])
@@ -326,8 +329,8 @@ class VoteRecovery:
         assert self._may_lose(partition) or len(recovery.copied) >= self.needed
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and recovery.meta is not None
-        copy = owned[0] % self._ring.copies
-        self._last_used[partition, copy] = acceptor_id = acceptor_id_of(recovery.acceptor_ids, copy)
+        acceptor_id = acceptor_id_of(recovery.acceptor_ids, owned[0] % self._ring.copies)
+        self._used.setdefault(owned[0], {})[owned[1]] = acceptor_id
         voting_as = encode_voting_as(*owned, acceptor_id)
         watermark, cutoff = recovery.meta.watermark, recovery.meta.cutoff
         meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)

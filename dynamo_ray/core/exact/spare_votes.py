@@ -13,7 +13,7 @@ from dynamo_ray.core.messages.effects import Effect, PersistVotes, Send
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import PeerResult
 
-LATE_KEY = b"\xff" * 8  # the request only asks whether the owner votes, so its page should be empty
+LATE_KEY = b"\xff" * 8  # only asks whether the owner has all votes, so the page should be empty
 
 
 class SpareVotes:
@@ -40,7 +40,7 @@ class SpareVotes:
         del self._open_requests[partition]
         if not isinstance(reply, RecoveredRegisters):
             return []
-        if reply.acceptor_ids:  # the owner says whether it votes only if the ids are current
+        if reply.acceptor_ids:  # the owner confirms its votes only if the ids are current
             rows = acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         else:
             rows = acceptor.drop_spare(partition)

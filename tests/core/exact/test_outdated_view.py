@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.core.exact.acceptor_recovery import VOTES_MISSING
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.effects import Send
@@ -186,3 +187,22 @@ def test_two_displaced_owners_wait_for_the_operator_and_then_still_have_the_valu
     assert [node.owner.accept_loss([0]) for node in stage.nodes[3:]] == [{0}, {0}]
     stage.go(3000)
     assert stage.lacking() == "" and stage.get(3) == b"kept"
+
+
+def test_recovering_node_with_a_full_disk_does_not_keep_changing_its_acceptor_id() -> None:
+    stage = written()
+    stage.damage(2)
+    stage.nodes[2].is_log_shut, stage.nodes[2].left = True, []
+    stage.go(2000)
+    ids = stage.nodes[0].owner.acceptor.voting[0]
+    stage.go(2000)
+    assert stage.nodes[0].owner.acceptor.voting[0] == ids
+
+
+def test_owner_that_has_stopped_voting_for_a_transfer_does_not_answer_a_recovery() -> None:
+    """The target may already have the acceptor ids, and would then miss the new one."""
+    owner = written().nodes[0].owner
+    owner.acceptor.closed = frozenset({0})
+    request = RecoverRegisters(0, owner.acceptor.voting[0], b"")
+    (reply,) = owner.on_request(print, request, 1, 0)
+    assert reply.message == VOTES_MISSING
