@@ -30,6 +30,21 @@ def committed() -> Stage:
     return stage
 
 
+def deleted_and_moved_on(monkeypatch) -> Stage:
+    """Return a cluster in which n0 has missed a delete, and n2 has committed a transfer from n1."""
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
+    stage = committed()
+    stage.release()
+    stage.nodes[0].stop(0)
+    stage.go(500)
+    stage.do(1, Kind.DELETE)
+    stage.go(4000)
+    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
+    stage.move(0, to=2, by=1)
+    stage.go_until_held()
+    return stage
+
+
 def test_old_owner_deletes_its_paxos_state_once_the_new_owner_is_an_acceptor() -> None:
     stage = committed()
     stage.release()
@@ -119,17 +134,7 @@ def test_stale_copy_left_by_a_partition_transfer_does_not_revive_a_deleted_key(m
 def test_paxos_recovery_uses_the_newer_state_if_two_former_owners_still_have_a_copy(
     monkeypatch,
 ) -> None:
-    monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
-    stage = committed()
-    stage.release()
-    stage.nodes[0].stop(0)
-    stage.go(500)
-    stage.do(1, Kind.DELETE)
-    stage.go(4000)
-    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
-    stage.move(0, to=2, by=1)
-    while not stage.held:
-        stage.go(10)
+    stage = deleted_and_moved_on(monkeypatch)
     stage.lose_disk(2)
     stage.release()
     stage.go(2000)
@@ -196,16 +201,7 @@ def test_late_reply_about_an_earlier_transfer_does_not_delete_the_copy_of_a_late
 
 
 def test_outdated_copy_of_the_recovering_node_does_not_revive_a_deleted_key(monkeypatch) -> None:
-    monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
-    stage = committed()
-    stage.release()
-    stage.nodes[0].stop(0)
-    stage.go(500)
-    stage.do(1, Kind.DELETE)
-    stage.go(4000)
-    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
-    stage.move(0, to=2, by=1)
-    stage.go_until_held()
+    stage = deleted_and_moved_on(monkeypatch)
     stage.nodes[2].stop(0)
     stage.release()
     stage.nodes[0].start()

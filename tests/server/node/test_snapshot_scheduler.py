@@ -26,7 +26,7 @@ both_logs = pytest.mark.parametrize("kind", ["ordinary", "exact"])
 
 
 class WatchedLog:
-    """One of a node's logs on a tight disk, with the times of its snapshots and deletions."""
+    """Simulates low disk space for a log, and records when it snapshots and deletes segments."""
 
     def __init__(self, node: NodeServer, log: DurableLog, patch: pytest.MonkeyPatch) -> None:
         self.node, self.log, self.patch = node, log, patch
