@@ -308,9 +308,13 @@ class VoteRecovery:
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         meta = self._acceptor.meta(partition)
-        least = recovery.add_current_spares(meta.watermark)
-        keys = [key for key in own if key != META_KEY]
-        keys = [key for key in keys if key in recovery.registers or accepted_in(own[key]) >= least]
+        removed_below = recovery.add_current_spares(meta.watermark)
+        keys = [
+            key
+            for key in own
+            if key != META_KEY
+            and (key in recovery.registers or accepted_in(own[key]) >= removed_below)
+        ]
         page = RecoveredRegisters(keys, [own[key] for key in keys], meta.to_bytes(), b"", True)
         recovery.add_page(self._me, b"", page)
         recovery.drop_removed()
