@@ -278,7 +278,9 @@ class VoteRecovery:
             used = max((id_ for at, id_ in by_generation.items() if at != owned[1]), default=b"")
             acceptor_ids = with_new_acceptor_id(acceptor_ids, copy, self._id, used)
             self._begun[partition] = copy, acceptor_id_of(acceptor_ids, copy)
-            yield acceptor.registers.put([acceptor.store(partition, meta._replace(voting_as=b""))])
+            if not meta.is_displaced(owned[0], copy):
+                meta = meta._replace(voting_as=b"")
+            yield acceptor.registers.put([acceptor.store(partition, meta)])
         self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
         if self._has_all_that_remains(partition, recovery):
             yield self._recover_with_loss(partition, recovery)

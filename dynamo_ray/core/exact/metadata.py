@@ -79,6 +79,19 @@ class PartitionMeta(NamedTuple):
         acceptor_id = acceptor_id_of(self.acceptor_ids, copy)
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
+    def is_displaced(self, slot: int, copy: int) -> bool:
+        """Return whether this node has all votes of an acceptor id of `slot` that a newer one ended.
+
+        Such votes never count again, but they are complete, so their cutoff still holds.
+        """
+        has_slot = bool(self.voting_as) and SLOT.unpack_from(self.voting_as)[1] == slot
+        return has_slot and self.voter < acceptor_id_of(self.acceptor_ids, copy)
+
+    @property
+    def voter(self) -> bytes:
+        """The acceptor id in `voting_as`."""
+        return self.voting_as[SLOT.size :]
+
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
         """Return metadata that lets this node vote in Paxos for a replica after a ring change.
 

@@ -7,7 +7,6 @@ sends the remaining changes and the partition's metadata. It votes again only if
 from __future__ import annotations
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.exact.metadata import (
     COMMITTED,
     META_KEY,
@@ -107,9 +106,8 @@ def on_transfer_registers(
     if page.meta:
         received = decode_meta(page.meta)
         copy, voting_as = slot % copies, b""
-        if received.holds(slot, generation - 1, copy):  # else the source itself lacked votes
-            own_id = acceptor_id_of(received.acceptor_ids, copy)
-            voting_as = encode_voting_as(slot, generation, own_id, COMMITTED)
+        if received.holds(slot, generation - 1, copy) or received.is_displaced(slot, copy):
+            voting_as = encode_voting_as(slot, generation, received.voter, COMMITTED)
         acceptor.promise_reserved(partition, received)
         ids = meta.with_acceptor_ids(received.acceptor_ids).acceptor_ids
         meta = received._replace(acceptor_ids=ids, voting_as=voting_as)

@@ -5,12 +5,16 @@ It begins to recover their votes, which must not cost the slots' real owners the
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor_recovery import VOTES_MISSING
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.repair import TransferCommitted
 from tests.core.exact.stage import Stage
@@ -158,12 +162,24 @@ def test_id_of_an_unfinished_recovery_is_not_reused_after_another_node_has_voted
     assert acceptor_id_of(member.owner.acceptor.voting[0], own) > voted_as
 
 
-def displaced(*numbers: int) -> Stage:
-    """Return a cluster in which n2 missed transfers, and stored new ids of the former owners."""
+def delete_without_n2(stage: Stage) -> None:
+    with patch.object(gc, "ID_RETENTION_MS", 1000):
+        stage.do(3, Kind.DELETE)
+        stage.go(20_000)
+    assert [b"k" in node.owner.registers.maps[0] for node in stage.nodes[2:]] == [True, False, False]
+
+
+def displaced(*numbers: int, deletes: bool = False) -> Stage:
+    """Return a cluster in which n2 missed transfers, and stored new ids of the former owners.
+
+    With `deletes`, n2 also missed that the key was deleted, and that its tombstone was removed.
+    """
     stage = written()
     stage.only(0, 1, 3, 4)
     for number in numbers:
         transfer(stage, number, number + 3)
+    if deletes:
+        delete_without_n2(stage)
     before = stage.nodes[2].owner.acceptor.voting[0]
     stage.only(2, *numbers)
     stage.lose_disk(*numbers)
@@ -187,6 +203,17 @@ def test_two_displaced_owners_wait_for_the_operator_and_then_still_have_the_valu
     assert [node.owner.accept_loss([0]) for node in stage.nodes[3:]] == [{0}, {0}]
     stage.go(3000)
     assert stage.lacking() == "" and stage.get(3) == b"kept"
+
+
+@pytest.mark.parametrize("moves", [False, True], ids=["in place", "after a transfer"])
+def test_accepting_the_loss_at_displaced_owners_revives_no_deleted_key(moves: bool) -> None:
+    stage = displaced(0, 1, deletes=True)
+    owners = (0, 1) if moves else (3, 4)
+    for number in owners if moves else ():
+        transfer(stage, number + 3, number)
+    assert [stage.nodes[one].owner.accept_loss([0]) for one in owners] == [{0}, {0}]
+    stage.go(3000)
+    assert stage.lacking() == "" and [stage.get(one) for one in (*owners, 2)] == [None] * 3
 
 
 def test_recovering_node_with_a_full_disk_does_not_keep_changing_its_acceptor_id() -> None:
