@@ -122,6 +122,9 @@ class Node:
         answers_after = Durability[settings.durability].answers_after
         self._answers_at_once = answers_after == "change"
         self._answers_after_fsync = answers_after == "fsync"
+        # Until the first incarnation, the log may end with a clean stop, which would hide the loss
+        # of copies that were acknowledged but not logged (rule proven-copies).
+        self._refuses_copies = self._answers_at_once
         self._now_ms = self._wall_ms = 0  # as of the last tick, for uses that tolerate a stale time
         self._page_bytes = limits.batch_bytes
         self._grace_ms = int(settings.times.grace_s * 1000)
@@ -217,6 +220,8 @@ class Node:
         ring, owned, closed = self._ring, self.replica.owned, self.source.closed
         refused = refused or check_epoch(ring, owned, closed, message, epoch)
         refused = refused or self.admission.merge_refusal(message)
+        if refused is None and self._refuses_copies and isinstance(message, Merge):
+            refused = READ_ONLY
         if refused is not None:
             return [SendReply(to, refused)]
         return self._perform(self._serve(to, message, expires_ms, now_ms, wall_ms))
@@ -374,6 +379,7 @@ class Node:
         return answers + self._perform(self.replica.on_append_failed(self._appended))
 
     def on_incarnation(self, incarnation: bytes) -> None:
+        self._refuses_copies = False
         self.replica.on_incarnation(incarnation)
         if self.exact is not None:
             self.exact.on_incarnation(incarnation)

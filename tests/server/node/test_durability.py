@@ -270,6 +270,29 @@ class FullDisk:
         monkeypatch.setattr(disk_module.RealDisk, "write", write)
 
 
+@pytest.mark.parametrize("durability", ["memory", "written", "synced"])
+def test_node_that_started_on_a_full_disk_acknowledges_no_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str
+) -> None:
+    """Its log still ends with a clean stop, so the loss of the copy would go unnoticed."""
+    full = FullDisk(monkeypatch, tmp_path / "n2", small_too=True)
+
+    async def scenario() -> None:
+        settings = Settings(n=2, r=1, w=2, partitions=1, durability=durability)
+        async with Loopback(tmp_path, nodes=2, coordinators=1, settings=settings) as cluster:
+            await cluster.stop_all()
+            full.on = True
+            await cluster.start_all()
+            client = await cluster.connect()
+            with pytest.raises(OperationTimeoutError):
+                await client.put("key", b"value")
+            full.on = False
+            await until(lambda: cluster.nodes["n2"].status()["state"] == "up")
+            await client.put("key", b"value")
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str
