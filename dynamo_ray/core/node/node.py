@@ -389,12 +389,12 @@ class Node:
         effects: list[Effect] = self.contact.on_tick(self.replica.hints.owners(), unreachable)
         skip = unreachable | self.contact.interrupted | self.admission.paused_peers(now_ms)
         effects += [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
+        self.replica.forest.on_tick()
         if self.replica.dots.begun:
             effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
             effects += self.reaper.on_tick(now_ms, wall_ms, unreachable)
             self.rounds.on_tick(now_ms, unreachable)
-            self.replica.forest.on_tick()
             effects += self.sync.on_tick(now_ms)
             effects += self.source.on_tick(now_ms, unreachable, self._is_quiet)
             effects += self.target.on_tick(now_ms)

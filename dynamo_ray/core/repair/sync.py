@@ -42,6 +42,7 @@ class Comparison:
     began_ms: int
     is_compared: bool = False
     is_complete: bool = True
+    waits: int = 0  # how often the peer was still hashing
     branches: list[int] = field(default_factory=list)
     buckets: list[int] = field(default_factory=list)
     after: bytes = b""
@@ -62,6 +63,7 @@ class Schedule(Protocol):
 
 PAGE_KEYS = 500  # merging this many takes a few milliseconds
 PAGE_BYTES = 512 * 1024
+MAX_WAITS = 300  # ticks for which a peer that is still hashing may hold up the other comparisons
 
 
 class AntiEntropy:
@@ -108,7 +110,10 @@ class AntiEntropy:
         if not self._schedule.is_urgent:
             self._limiter.spend(0, self._now_ms - self._sent_ms)
         current = self._current
-        if current is None or request is None or _is_still_hashing(request, reply):
+        if current is None or request is None:
+            return []
+        if _is_still_hashing(request, reply) and (self._push_only or current.waits < MAX_WAITS):
+            current.waits += 1
             return []
         if isinstance(request, Fetch) and isinstance(reply, Fetched):
             return self._on_fetched(current, request, reply)

@@ -293,6 +293,24 @@ def test_merkle_comparison_is_retried_at_the_next_tick_if_the_peers_tree_is_not_
     assert world.held(A) == {b"k": OLD}
 
 
+def test_node_whose_log_has_failed_still_answers_merkle_comparisons() -> None:
+    world = pair({}, {b"k": OLD})
+    world.nodes[B].on_append_failed()
+    world.nodes[B].replica.forest._effort = 0
+    world.tick(B)
+    world.tick(A)
+    assert world.held(A) == {b"k": OLD}
+
+
+def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers() -> None:
+    settings = Settings(partitions=1, times=Times(repair_s=10.0))
+    world = World(RING, {A: {b"k": OLD}, B: {b"k": OLD}, C: {}}, settings)
+    world.nodes[B].replica.forest._effort = 0
+    for _ in range(400):
+        world.tick(A, 100)
+    assert world.sent[0][0] == B and world.held(C) == {b"k": OLD}
+
+
 def test_anti_entropy_round_stays_unfinished_while_a_peer_reports_possible_data_loss() -> None:
     world = pair({b"k": OLD}, {b"l": OLD})
     world.nodes[B].replica.doubted = frozenset({0})
