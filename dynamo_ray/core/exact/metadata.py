@@ -80,7 +80,7 @@ class PartitionMeta(NamedTuple):
         return self.voting_as == encode_voting_as(slot, generation, acceptor_id)
 
     def is_displaced(self, slot: int, copy: int) -> bool:
-        """Return whether this node has all votes of an acceptor id of `slot` that a newer one ended.
+        """Return whether this node has all votes of an earlier acceptor id of `slot`.
 
         Such votes never count again, but they are complete, so their cutoff still holds.
         """

@@ -25,7 +25,7 @@ from dynamo_ray.core.exact import (
 )
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
-from dynamo_ray.core.exact.ballots import NO_BALLOT
+from dynamo_ray.core.exact.ballots import NO_BALLOT, acceptor_id_of
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.bulk_rules import BulkRules
 from dynamo_ray.core.exact.content import NO_ID
@@ -258,8 +258,11 @@ def _(patch: Any) -> None:
 @breaks("a source that lacks votes transfers no right to vote")
 def _(patch: Any) -> None:
     def on_transfer_registers(before: Any, *given: Any) -> Any:
+        *_, slot, _, copies = given
+        current_id = property(lambda self: acceptor_id_of(self.acceptor_ids, slot % copies))
         with patch.context() as within:
             within.setattr(PartitionMeta, "holds", lambda self, *slot: True)
+            within.setattr(PartitionMeta, "voter", current_id)
             return before(*given)
 
     around(patch, owner, "on_transfer_registers", on_transfer_registers)

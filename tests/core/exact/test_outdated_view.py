@@ -166,7 +166,11 @@ def delete_without_n2(stage: Stage) -> None:
     with patch.object(gc, "ID_RETENTION_MS", 1000):
         stage.do(3, Kind.DELETE)
         stage.go(20_000)
-    assert [b"k" in node.owner.registers.maps[0] for node in stage.nodes[2:]] == [True, False, False]
+    assert [b"k" in node.owner.registers.maps[0] for node in stage.nodes[2:]] == [
+        True,
+        False,
+        False,
+    ]
 
 
 def displaced(*numbers: int, deletes: bool = False) -> Stage:
