@@ -330,7 +330,7 @@ class Acceptor:
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
                 first = since, min(now_ms, seen_ms), True
             self.timers.start_ttl((partition, key), first)
-        return now_ms - first[1]
+        return max(0, now_ms - first[1])  # this node's own votes can carry an earlier time
 
     def is_estimated(self, place: KeyRef) -> bool:
         """True if a key's TTL start time is a guess, so other replicas must confirm its expiry."""

@@ -34,6 +34,7 @@ from dynamo_ray.core.exact.metadata import (
     decode_watermark,
     encode_voting_as,
 )
+from dynamo_ray.core.exact.proposer import latest_content
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.membership import GENERATION_JUMP, Slot, View
@@ -151,10 +152,9 @@ def test_node_may_not_vote_with_paxos_state_received_from_an_acceptor_that_has_b
 ):
     """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
-    committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
-    for acceptor_ids, taken in (
-        (ACCEPTOR_IDS, committed),
-        (with_new_acceptor_id(ACCEPTOR_IDS, 0, b"other id"), b""),
+    for acceptor_ids, may_vote in (
+        (ACCEPTOR_IDS, True),
+        (with_new_acceptor_id(ACCEPTOR_IDS, 0, b"other id"), False),
     ):
         target = Acceptor(b"node0003", Registers([{}]), 3)
         target.on_placement(founded(3, 2, 1, 100))
@@ -163,7 +163,8 @@ def test_node_may_not_vote_with_paxos_state_received_from_an_acceptor_that_has_b
         )
         on_transfer_registers(target, "giver", page, 0, 1, 3)
         assert target.meta(0).acceptor_ids == acceptor_ids
-        assert target.meta(0).voting_as == taken
+        target.on_placement(founded(3, 2, 1, 100).learn(View(slots={0: Slot(1, b"node0003")})))
+        assert target.votes_for(0) is may_vote
 
 
 # ---- waiting for fsync
@@ -210,6 +211,14 @@ def test_paxos_promise_must_be_logged_after_a_torn_log_write_until_the_next_fsyn
 # ---- votes
 
 
+def new_acceptor() -> Acceptor:
+    acceptor = Acceptor(ME, Registers([{}]), 3)
+    acceptor.on_placement(founded(3, 2, 1, 100))
+    acceptor.begin_founding()
+    acceptor.record_founding()
+    return acceptor
+
+
 def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Voted:
     """Send one prepare or accept under the acceptor's own acceptor ids, and return its answer."""
     acceptor_ids = acceptor.meta(0).acceptor_ids
@@ -223,10 +232,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
 
 def test_acceptor_refuses_ballots_from_an_earlier_configuration_of_the_paxos_group() -> None:
     """An acceptor that has taken a new id does not know the promises made under the old one."""
-    acceptor = Acceptor(ME, Registers([{}]), 3)
-    acceptor.on_placement(founded(3, 2, 1, 100))
-    acceptor.begin_founding()
-    acceptor.record_founding()
+    acceptor = new_acceptor()
     new = Content(b"new", 1).to_bytes()
     old = make_ballot(acceptor.meta(0).acceptor_ids, 5, OTHER)
     assert voted(acceptor, old).done == [True]
@@ -235,6 +241,16 @@ def test_acceptor_refuses_ballots_from_an_earlier_configuration_of_the_paxos_gro
     assert [row[1] for row in rows] == [META_KEY]
     assert voted(acceptor, old, new).done == [False]
     assert voted(acceptor, make_ballot(acceptor.meta(0).acceptor_ids, 1, OTHER), new).done == [True]
+
+
+def test_vote_with_an_outdated_time_does_not_report_a_new_lease_as_old() -> None:
+    """A proposer's own vote can have such a time. A negative age would stand for an estimate."""
+    acceptor = new_acceptor()
+    lease = Content(b"holder", 1, ttl_ms=1000).to_bytes()
+    acceptor.age_ms(0, b"k", lease, now_ms=1200, is_new=True)
+    voted(acceptor, make_ballot(ACCEPTOR_IDS, 1, OTHER), lease)
+    prepared = voted(acceptor, make_ballot(ACCEPTOR_IDS, 2, ME))
+    assert latest_content([*prepared.rows()], b"")[1] == 0
 
 
 # ---- recovering acceptors
