@@ -47,7 +47,7 @@ class ExactFound(NamedTuple, Generic[V_co]):
     """The result of a linearizable read. For a missing key, `value` is None and `version` is 0.
 
     Each write gives the key a higher version number, so `version` can serve as a fencing token.
-    `left_s` is a lower bound on the seconds until the value expires, or None if it never expires.
+    `left_s` estimates the seconds until the value expires, and is None if it never expires.
     """
 
     value: V_co | None

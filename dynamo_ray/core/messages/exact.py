@@ -148,7 +148,7 @@ class ExactDone:
     outcomes: Sequence[int]  # status codes (class Outcome)
     versions: Sequence[int]  # after the operation
     values: Sequence[bytes | None]  # set after a get, an add or a failed condition
-    left_ms: Sequence[int]  # the minimum remaining lifetime, or 0 if the value never expires
+    left_ms: Sequence[int]  # the estimated remaining lifetime, or 0 if the value never expires
     clock: int = 0  # a timestamp in ms, which the client's next operation ids must exceed
     failures: Sequence[Failure] = ()
 
