@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from itertools import islice
 from struct import Struct
 
+from dynamo_ray.core.exact.content import MAX_AHEAD_MS
+
 ID_BYTES = 16
 CLIENT_BYTES = 5
 COUNTER_RANGE = 1 << 24
@@ -34,13 +36,13 @@ class IdGenerator:
         self._client_bits = int.from_bytes(client, "big") * COUNTER_RANGE
         self._numbers = iter(range(1 << 62))  # `next` is atomic, unlike `+=`
         self._ahead_ms = 0
-        self._latest_ms = 0
+        self._latest_ms = self._advanced_at = 0
         self._open: dict[int, int] = {}  # start time -> number of unfinished operations
         self._open_in_threads: dict[object, int] = {}  # caller -> start time
 
     def begin(self, wall_ms: int, count: int) -> list[bytes]:
         """Return `count` new operation ids. Call `self.end(ids)` when the operations finish."""
-        self._latest_ms = latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
+        self._latest_ms = latest_ms = self._timestamp(wall_ms)
         if count:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
         bits, numbers = self._client_bits, self._numbers
@@ -50,9 +52,17 @@ class IdGenerator:
 
     def begin_in_thread(self, wall_ms: int, caller: object) -> bytes:
         """Return a new operation id, from any thread. Call `end_in_thread(caller)` when done."""
-        latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
-        self._open_in_threads[caller] = self._latest_ms = latest_ms
+        self._open_in_threads[caller] = self._latest_ms = latest_ms = self._timestamp(wall_ms)
         return _ID.pack(latest_ms, self._client_bits + next(self._numbers) % COUNTER_RANGE)
+
+    def _timestamp(self, wall_ms: int) -> int:
+        latest_ms, now_ms = self._latest_ms, wall_ms + self._ahead_ms
+        # After the system clock has stepped back, timestamps advance at half speed until it catches
+        # up. If they stood still, ids would repeat, and replicas would have to keep them all.
+        if now_ms < latest_ms - SET_BACK_MS and wall_ms // 2 != self._advanced_at:
+            self._advanced_at = wall_ms // 2
+            return latest_ms + 1
+        return max(latest_ms, now_ms)
 
     def end_in_thread(self, caller: object) -> None:
         self._open_in_threads.pop(caller, None)
@@ -78,9 +88,9 @@ class IdGenerator:
         """Adjust the timestamps of future operation ids to the cluster's time, `cluster_ms`.
 
         `wall_ms` is the client's own wall time. Timestamps only move forward, unless the cluster
-        has refused an id because of its timestamp (`is_refused`).
+        has refused an id (`is_refused`) and they are far ahead.
         """
         if cluster_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, cluster_ms + 1 - wall_ms)
-        elif is_refused and 0 < cluster_ms < self._latest_ms - SET_BACK_MS:
+        elif is_refused and 0 < cluster_ms < self._latest_ms - MAX_AHEAD_MS // 2:
             self._ahead_ms, self._latest_ms = cluster_ms - wall_ms, cluster_ms

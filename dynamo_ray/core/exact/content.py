@@ -255,6 +255,11 @@ def _may_be_forgotten(content: Content, id_: bytes) -> bool:
     return id_ <= content.forgotten or TIME.unpack_from(id_)[0] < _settled_ms(content.done, id_)
 
 
+def oldest_usable_ms(content: Content, id_: bytes) -> int:
+    """Return the timestamp before which a key refuses new ids of the client that made `id_`."""
+    return max(int(TIME.unpack_from(content.forgotten)[0]), _settled_ms(content.done, id_))
+
+
 def _settled_ms(done: bytes, id_: bytes) -> int:
     # The client that issued `id_` has finished all operations that it began before the returned
     # timestamp. `done` holds the key's encoded recent writes.

@@ -405,7 +405,7 @@ class Proposer:
         assert self._rounds[current.place] is current and len(current.votes) >= self.quorum
         del self._rounds[current.place]
         for one, answer, left_ms in current.results:
-            out += one.end(answer, left_ms, current.content.forgotten)
+            out += one.end(answer, left_ms, current.content)
         self._begin_next(current.place, out)
 
     def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:

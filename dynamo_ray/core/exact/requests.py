@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dynamo_ray.core.exact.content import TIME, ExactOperation, Result
+from dynamo_ray.core.exact.content import TIME, Content, ExactOperation, Result, oldest_usable_ms
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
@@ -73,20 +73,20 @@ class PendingOperation:
             code = Code.UNKNOWN
         return self.request.on_failure(Failure(self.row, code, required, received, text), clock)
 
-    def end(self, result: Result, left_ms: int, forgotten: bytes) -> list[Reply]:
+    def end(self, result: Result, left_ms: int, content: Content) -> list[Reply]:
         """Record the operation's result. Return the request's reply if it is now complete.
 
-        `left_ms` is the value's remaining TTL. Operation ids up to `forgotten` are too old to be
-        deduplicated, so the reply tells the client to use later ids.
+        `left_ms` is the value's remaining TTL, and `content` is what the key now holds.
         """
         if self.is_finished:
             return []
         self.is_finished = True
         # The reply includes this time, so that the client uses later ids from now on.
-        (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
+        (clock,) = TIME.unpack_from(max(content.forgotten, self.operation.id))
         if result.outcome is not None:
             return self.request.on_result(self.row, result, left_ms, clock)
         code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED
+        clock = max(clock, oldest_usable_ms(content, self.operation.id))
         return self.request.on_failure(Failure(self.row, code, 0, 0, TOO_OLD), clock)
 
 

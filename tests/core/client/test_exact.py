@@ -89,7 +89,7 @@ def test_client_can_be_configured_to_timestamp_new_writes_without_correcting_clo
 
 
 def test_rejected_write_does_not_reset_the_clients_estimate_of_clock_skew() -> None:
-    client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 2 * HOUR)
+    client, ahead = ExactClient(ME, keeps_own_time=True), Owner(NOW + 20 * HOUR)
     add(client, ahead, NOW)
     assert add(client, ahead, NOW, is_corrected=True) == b"1"
     assert add(client, Owner(NOW + HOUR), NOW) is None

@@ -63,9 +63,23 @@ def test_id_generator_tracks_the_start_time_of_the_oldest_unfinished_operation()
 
 def test_id_generator_with_a_fast_clock_switches_to_cluster_time_after_an_id_is_refused() -> None:
     clock = IdGenerator(ME)
-    (far,) = clock.begin(9_000_000, 1)
-    clock.learn(1_000, wall_ms=9_000_000, is_refused=True)
+    (far,) = clock.begin(90_000_000, 1)
+    clock.learn(1_000, wall_ms=90_000_000, is_refused=True)
     clock.end([far])
-    (near,) = clock.begin(9_000_005, 1)
+    (near,) = clock.begin(90_000_005, 1)
     assert time_of(near) == 1_005 == clock.settled_ms
     assert near != far
+
+
+def test_timestamps_advance_after_the_clock_stepped_back_until_it_has_caught_up() -> None:
+    clock = IdGenerator(ME)
+    clock.begin(5000, 1)
+    times = [time_of(clock.begin_in_thread(wall_ms, "caller")) for wall_ms in range(12_000)]
+    assert times == sorted(times) and times[1000] > times[0] and times[-1] == 11_999
+
+
+def test_refusal_of_a_slow_operation_does_not_set_a_correct_clock_back() -> None:
+    clock = IdGenerator(ME)
+    clock.begin(20_000, 1)
+    clock.learn(15_000, wall_ms=20_000, is_refused=True)
+    assert time_of(clock.begin(20_001, 1)[0]) == 20_001
