@@ -153,6 +153,12 @@ class World:
         waiting, self._waiting[node] = self._waiting[node], []
         self.perform(node, waiting)
 
+    def fail_append(self, node: bytes) -> None:
+        """Fail the pending appends of a stalled node, which then needs a new incarnation."""
+        self._waiting[node].clear()
+        self.advance(node)
+        self.perform(node, self.nodes[node].on_append_failed())
+
     def perform(self, node: bytes, out: list[Any]) -> None:
         todo = deque((node, effect) for effect in out)
         while todo:

@@ -288,6 +288,9 @@ class TransferSource:
 
     def begin_votes(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
+        self.abort_all()
+
+    def abort_all(self) -> None:
         for transfer in list(self._transfers.values()):
             if transfer.step is not Step.PUBLISHING:
                 self._end_transfer(transfer)

@@ -39,6 +39,7 @@ from dynamo_ray.core.repair.transfer_source import (
     SILENCE_MS,
 )
 from dynamo_ray.core.repair.transfer_target import SESSION_MS
+from tests.core.histories import incarnation
 from tests.core.transfers import (
     ALONE,
     MEMBERS,
@@ -503,6 +504,18 @@ def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_logged() -> Non
     at.advance(A)
     at.run(3)
     assert b"late" in at.disks[B][0] and at.published
+
+
+def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -> None:
+    at = written_late(world(0))
+    assert at.nodes[A].source.closed
+    at.on_sent = lambda message: None
+    at.fail_append(A)
+    at.run(3)
+    assert not at.nodes[A].source.closed and not at.published
+    at.nodes[A].on_incarnation(incarnation(99))
+    at.run(20)
+    assert at.owners() == {B}
 
 
 def test_transfer_does_not_commit_until_the_merkle_tree_includes_the_latest_writes(

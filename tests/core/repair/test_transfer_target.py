@@ -221,9 +221,7 @@ def test_write_that_the_target_rolls_back_during_the_last_comparison_is_sent_aga
     assert source.source.closed
     for _ in range(10):
         at.tick(C, passed_ms=0)
-    at._waiting[C].clear()
-    at.advance(C)
-    at.perform(C, target.on_append_failed())
+    at.fail_append(C)
     target.on_incarnation(incarnation(99))
     assert b"new" not in at.held(C)
     at.run(100)
