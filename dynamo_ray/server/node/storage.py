@@ -124,7 +124,7 @@ class NodeStorage(DurableLog):
         Also saves the recent put ids (`puts`) to a separate file. A restarted node needs these ids
         to recognise retried puts, and can no longer read them from the deleted segments.
         """
-        self._puts_saved_at = runtime.monotonic()
+        self._truncated_at = self._puts_saved_at = runtime.monotonic()
         with suppress(WriteFailedError):
             durably(save_puts, self.disk, puts)
             return durably(self.store.release_log)

@@ -182,6 +182,17 @@ def test_low_disk_space_causes_only_one_snapshot(tmp_path, monkeypatch, kind):
     run(scenario())
 
 
+def test_low_disk_space_does_not_cause_a_deletion_at_every_tick(tmp_path, monkeypatch):
+    async def scenario() -> None:
+        async with watched("ordinary", tmp_path, monkeypatch) as one:
+            await asyncio.sleep(2)  # the node measures its disk
+            one.node.storage._truncated_at -= 2 * ONE.times.remember_s
+            await asyncio.sleep(2)
+            assert len(one.deletions) == 1
+
+    run(scenario())
+
+
 @both_logs
 def test_node_reports_the_stall_of_a_snapshot(tmp_path, monkeypatch, kind):
     real = snapshots.copy_slice
