@@ -107,6 +107,8 @@ class Replica:
         # puts recognised as retries.
         self.kept = self.delivered = self.recognised = 0
         self._limits = settings.limits
+        self._ring: Ring | None = None
+        self._placed_at = 0  # the last log position when the hints were updated for `_ring`
 
     @property
     def in_doubt(self) -> frozenset[int]:
@@ -191,6 +193,7 @@ class Replica:
         }
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
+        self._ring, self._placed_at = placement.ring, self.queue.last
 
     def on_persisted(self, position: int) -> None:
         self.queue.on_persisted(position)
@@ -200,8 +203,11 @@ class Replica:
 
         Also requests a new incarnation id, so that the ids of the undone versions are never reused.
         """
+        may_name_former_owners = not self.queue.is_persisted(self._placed_at)
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
             self._on_changed(changes.partitions, changes.keys)
+        if may_name_former_owners and self._ring is not None:
+            self.hints.on_ring(self._ring, self.node, self.maps)
         self.dots.end()
         return [Renew()]
 

@@ -370,3 +370,15 @@ def test_node_keeps_the_data_of_owned_and_incoming_partitions(is_owner: bool) ->
     if not is_owner:
         offered(at, node)
         assert at.nodes[node].target.must_keep(0)
+
+
+def test_hint_restored_by_a_rollback_goes_to_the_current_owner() -> None:
+    at = World(ALONE, {})
+    at.ask(C, Merge([b"k"], [0], [value_of(0)], A))
+    at.stalled.add(C)
+    at.ask(C, Merge([b"k"], [0], [value_of(1)], A))
+    for node in at.nodes:
+        at.learn(node, View(slots={0: Slot(1, B)}))
+    at.fail_append(C)
+    at.run(5)
+    assert at.held(B) == {b"k": value_of(0)}
