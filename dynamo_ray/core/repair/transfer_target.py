@@ -98,7 +98,7 @@ class TransferTarget:
 
     def on_append_failed(self) -> None:
         """End the incoming transfers, so that their sources must compare the data again."""
-        # A Merkle tree may still include undone writes, which the source would then not send.
+        # A comparison may have seen undone writes, which the source would then not send.
         self._sessions.clear()
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
@@ -117,6 +117,7 @@ class TransferTarget:
         if refused is not None:
             return [Reply(to, refused)]
         self._offered.add(message.partition)
+        self._replica.forest.restart(message.partition)  # copies may have been deleted until now
         self._tokens += 1
         token = self._replica.dots.prefix + self._tokens.to_bytes(4, "big")
         self._sessions[message.partition] = TransferSession(

@@ -105,6 +105,12 @@ class MerkleForest:
             if self._dirty_count >= MAX_DIRTY_KEYS:
                 self._flush_dirty()
 
+    def restart(self, partition: int) -> None:
+        """Make the partition's next refresh start anew, so that it includes no removed data."""
+        self._ready.pop(partition, None)
+        if self._passes.pop(partition, None) is not None:
+            self._stale[partition][:] = b"\1" * BUCKETS
+
     def on_tick(self) -> None:
         self._ticks += 1
         self._effort = COST_PER_TICK

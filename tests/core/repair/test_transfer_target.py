@@ -19,10 +19,12 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS
 from dynamo_ray.core.replica import forest
 from tests.core.histories import incarnation
+from tests.core.replica.test_merkle import from_scratch, root
 from tests.core.transfers import (
     ALONE,
     CLIENT,
     SHARED,
+    TWO,
     A,
     B,
     C,
@@ -226,6 +228,46 @@ def test_write_that_the_target_rolls_back_during_the_last_comparison_is_sent_aga
     assert b"new" not in at.held(C)
     at.run(100)
     assert at.owners() == {C} and b"new" in at.held(C)
+
+
+@pytest.mark.parametrize("ticks", [0, 1], ids=["still hashing", "hashed"])
+def test_offered_partition_is_not_compared_by_a_tree_that_includes_a_deleted_copy(
+    monkeypatch: pytest.MonkeyPatch, ticks: int
+) -> None:
+    """The source would conclude that the target has the key, and never send it."""
+    at = World(ALONE, {})
+    at.ask(C, Merge([b"k"], [0], [value_of(0)], A))
+    at.ask(C, Merge([b"l"], [0], [value_of(0)], A))
+    at.ask(C, Merge([b"m"], [0], [value_of(0)]))
+    trees = at.nodes[C].replica.forest
+    monkeypatch.setattr(forest, "COST_PER_STEP", 1)
+    for _ in range(4):
+        assert not trees.is_ready(0)  # as for a comparison by another node
+    for _ in range(ticks):
+        trees.on_tick()
+    assert at.nodes[C].replica.on_tick(0, frozenset())
+    at.nodes[C].replica.on_delivered(A, lambda partition: False)
+    assert at.held(C).keys() == {b"m"}
+    offered(at, C)
+    assert root(trees) == from_scratch(at.held(C))
+
+
+def test_repeated_offer_after_a_failed_append_loses_no_acknowledged_write() -> None:
+    requests = {0: transfer_request(B), 1: transfer_request(C)}
+    at = World(TWO, {A: [keys(3), keys(3, "j")]}, transfer_requests=requests)
+    at.stalled.add(C)  # slot 1 keeps copying, so slot 0 waits and must be offered again
+    at.run(20)
+    (state,) = at.put(A, b"new").states
+    at.stalled.add(B)
+    at.ask(B, Merge([b"new"], [0], [state], D))
+    at.nodes[B].replica.forest._effort = 0
+    at.ask(B, Compare(0, b""))  # another node starts the hashing, and the tick finishes it
+    at.tick()
+    at.fail_append(B)
+    at.nodes[B].on_incarnation(incarnation(99))
+    at.advance(C)
+    at.run()
+    assert B in at.owners(0) and b"new" in at.held(B)
 
 
 # Leftover copies.

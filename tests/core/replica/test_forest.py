@@ -55,6 +55,16 @@ def test_merkle_tree_is_restored_after_a_failed_append() -> None:
     assert root(at.forest) == before
 
 
+def test_merkle_tree_that_was_hashed_in_the_background_includes_no_undone_write() -> None:
+    at = replica(k=STATE)
+    mint(at, b"l")
+    at.forest._effort = 0
+    assert not at.forest.is_ready(0)
+    at.forest.on_tick()
+    at.on_append_failed()
+    assert root(at.forest) == from_scratch({b"k": STATE})
+
+
 def test_merkle_tree_is_built_only_on_demand_and_never_for_an_empty_partition() -> None:
     forest = MerkleForest([{b"k": STATE}, {}])
     forest.on_changed([0, 1], [b"k", b"l"])
