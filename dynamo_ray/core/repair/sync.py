@@ -144,12 +144,9 @@ class AntiEntropy:
             elif current.pull:
                 return self._send(current.task.node, self._fetch(current))
             elif current.push:
-                left = len(current.push)
                 merge = self._merge(current)
                 if merge.keys:
                     return self._send(current.task.node, merge)
-                if len(current.push) == left:
-                    break  # these are not logged yet: try again at the next tick
             elif current.buckets:
                 message = Enumerate(partition, current.buckets, current.after)
                 return self._send(current.task.node, message)
@@ -185,18 +182,16 @@ class AntiEntropy:
         return Fetch(keys, [current.task.partition] * len(keys))
 
     def _merge(self, current: Comparison) -> Merge:
-        held, queue = self._replica.maps[current.task.partition], self._replica.queue
-        page = current.push[:PAGE_KEYS]
-        is_logged = not queue.pending_at([key for key, _ in page])
+        # Unlogged changes are not acknowledged yet, so a later comparison may send them. A
+        # transfer's last comparison begins only once all writes are logged.
+        held = self._replica.maps[current.task.partition]
+        logged = self._replica.queue.logged_states()
         keys: list[bytes] = []
         states: list[bytes] = []
-        unlogged: list[tuple[bytes, bytes]] = []
         size = count = 0
-        for key, their_digest in page:
-            state = held.get(key)
-            if not is_logged and queue.pending_at([key]):
-                unlogged.append((key, their_digest))
-            elif state is not None and (not their_digest or digest(state) != their_digest):
+        for key, their_digest in current.push[:PAGE_KEYS]:
+            state = logged.get(key, held[key]) if key in held else None
+            if state is not None and (not their_digest or digest(state) != their_digest):
                 size += len(state)
                 if keys and size > self._page_bytes:
                     break
@@ -204,7 +199,6 @@ class AntiEntropy:
                 states.append(state)
             count += 1
         current.push[:count] = []
-        current.push += unlogged
         self.keys_sent += len(keys)
         self._spend(sum(map(len, states)))
         return Merge(keys, [current.task.partition] * len(keys), states)

@@ -3,7 +3,7 @@
 A hint records that this node keeps its copy of a key for an owner. On every tick, the node sends
 each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after
 the owner has fsynced the copy. If the key changed during the delivery, the hint stays and the key
-is sent again. See the rule copy-with-hint in docs/internals/invariants.md.
+is sent again later. See the rule copy-with-hint in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -95,6 +95,11 @@ class Hints:
             self._bytes -= self._sizes.pop(key, 0)
             assert self._bytes >= 0
 
+    def postpone(self, owner: bytes, key: bytes) -> None:
+        """Move a hint to the end of its owner's queue, so that busy keys do not block others."""
+        keys = self._for_owner[owner]
+        keys[key] = keys.pop(key)
+
     def restore(self, key: bytes, partition: int, owners: bytes, size: int) -> None:
         before = owners_in(owners)
         for owner in owners_in(self.of(key)):
@@ -110,10 +115,15 @@ class Hints:
         return list(islice(self._for_owner.get(owner, {}).items(), most))
 
     def delivery(
-        self, owner: bytes, maps: list[dict[bytes, bytes]], max_bytes: int
+        self,
+        owner: bytes,
+        maps: list[dict[bytes, bytes]],
+        logged: Mapping[bytes, bytes | None],
+        max_bytes: int,
     ) -> Merge | None:
         """Return a Merge message with the oldest hinted keys for `owner`, read from `maps`.
 
+        The states in `logged` are sent instead of newer ones (rule persist-first).
         Returns None if there is nothing to send, or if a delivery to `owner` is in progress.
         The states total at most `max_bytes`, except that the first one is always included.
         """
@@ -125,6 +135,8 @@ class Hints:
             state = maps[partition].get(key)
             if state is None:  # the copy was rolled back
                 self.remove(owner, key)
+                continue
+            if (state := logged.get(key, state)) is None:
                 continue
             size += len(state)
             if keys and size > max_bytes:

@@ -227,7 +227,10 @@ class Replica:
         changes = Changes()
         for key, sent in self.hints.settled(owner).items():
             partition = self.hints.partition_of(owner, key)
-            if partition is None or self.maps[partition].get(key) != sent:
+            if partition is None:
+                continue
+            if self.maps[partition].get(key) != sent:
+                self.hints.postpone(owner, key)
                 continue
             owners = self.hints.of(key)
             self.hints.remove(owner, key)
@@ -446,8 +449,9 @@ class Replica:
 
     def _deliver(self, owner: bytes) -> list[Effect]:
         assert owner != self.node
-        hinted_merge = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)
-        if hinted_merge is None or self.queue.pending_at(hinted_merge.keys):
+        logged = self.queue.logged_states()
+        hinted_merge = self.hints.delivery(owner, self.maps, logged, self._limits.batch_bytes)
+        if hinted_merge is None:
             return []
         self.hints.sent(owner, dict(zip(hinted_merge.keys, hinted_merge.states, strict=True)))
         return [Send(owner, hinted_merge)]

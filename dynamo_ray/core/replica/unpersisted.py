@@ -160,6 +160,16 @@ class WriteQueue:
                 return position
         return 0
 
+    def logged_states(self) -> dict[bytes, bytes | None]:
+        """Return the last logged state, or None, of each key that has an unlogged change.
+
+        Background work sends these instead of waiting, as a busy key always has such a change.
+        """
+        states: dict[bytes, bytes | None] = {}
+        for _, changes in reversed(self._queue):
+            states.update(zip(reversed(changes.keys), reversed(changes.before), strict=True))
+        return states
+
     def is_persisted(self, position: int) -> bool:
         return not self._queue or self._queue[0][0] > position
 

@@ -18,6 +18,7 @@ from dynamo_ray.core.messages.repair import (
     CompareSubtrees,
     Enumerate,
     Enumerated,
+    Reap,
     SubtreeDigests,
 )
 from dynamo_ray.core.node.node import Node
@@ -345,21 +346,18 @@ def test_key_deleted_during_a_merkle_comparison_is_not_sent() -> None:
     assert node.on_peer(B, asked.message, Enumerated([], [], [], True)) == []
 
 
-def test_anti_entropy_sends_a_new_key_only_after_the_key_is_in_the_log() -> None:
-    """The comparison waits for the log and then completes with that key (rule persist-first)."""
-    world = pair({b"k": OLD}, {})
+def test_anti_entropy_sends_only_logged_states_and_does_not_wait_for_the_log() -> None:
+    """A key that is written all the time always has an unlogged change (rule persist-first)."""
+    world = pair({b"hot": OLD, b"removed": OLD}, {})
     node = world.nodes[A]
-    [record] = node.on_request("to", Merge([b"l"], [0], [OLD]), 0, 0, 0)
-    assert isinstance(record, Persist)
+    node.on_request("to", Merge([b"hot", b"hot", b"new"], [0] * 3, [NEW, OTHER, OLD]), 0, 0, 0)
+    node.on_request("to", Merge([b"new"], [0], [NEW]), 0, 0, 0)
     world.now_ms += 1100
     [compare] = node.on_tick(world.now_ms, 0, NOBODY)
     assert isinstance(compare, SendToPeer)
+    node.on_request("to", Reap([b"removed"], [0], [digest(OLD)], [None]), 0, 0, 0)
     [merge_] = node.on_peer(B, compare.message, Compared(bytes(WIDTH), True))
-    assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"k"], [0], [OLD])
-    assert node.on_peer(B, merge_.message, Merged()) == []
-    node.on_appended(record.position)
-    [merge_] = node.on_tick(world.now_ms + 1, 0, NOBODY)
-    assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"l"], [0], [OLD])
+    assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"hot"], [0], [OLD])
     assert node.on_peer(B, merge_.message, Merged()) == []
     assert node.repair_status()["round_s"] is not None
 

@@ -506,6 +506,21 @@ def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_logged() -> Non
     assert b"late" in at.disks[B][0] and at.published
 
 
+def test_transfer_delivers_the_last_write_of_a_key_that_always_has_an_unlogged_change() -> None:
+    at = world()
+    at.stalled = {A}
+    for number in range(20):
+        at.merge(A, b"k0000", value_of(100 + number))
+        at.tick()
+        if at.nodes[A].source.closed:
+            break
+    assert step_of(at) == "closing" and at.held(B) == keys(20)
+    last = at.held(A)[b"k0000"]
+    at.advance(A)
+    at.run(3)
+    assert at.owners() == {B} and at.held(B)[b"k0000"] == last != value_of(0)
+
+
 def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -> None:
     at = written_late(world(0))
     assert at.nodes[A].source.closed

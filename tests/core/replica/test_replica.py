@@ -435,6 +435,27 @@ def test_hint_is_not_delivered_before_it_is_persisted() -> None:
     assert len(node.on_tick(NOW, frozenset())) == 1
 
 
+def test_hinted_key_with_an_unlogged_change_is_sent_as_logged_and_keeps_its_hint() -> None:
+    node = replica()
+    hot = put(node, b"hot", b"v", hint_for=B, partition=FOREIGN)
+    cold = put(node, b"cold", b"v", hint_for=B, partition=FOREIGN, put_id=b"2")
+    node.on_mint("co", mint(b"hot", b"w", put_id=b"3", hint_for=B, partition=FOREIGN), NOW)
+    sent = Merge([b"hot", b"cold"], [FOREIGN] * 2, [hot, cold], durable=True)
+    assert node.on_tick(NOW, frozenset()) == [Send(B, sent)]
+    delivered(node, B)
+    assert node.hints.of_key == {b"hot": B} and node.maps[FOREIGN].keys() == {b"hot"}
+
+
+def test_hinted_key_that_changes_during_its_delivery_lets_the_other_keys_go_first() -> None:
+    node = replica(settings=Settings(partitions=2, limits=Limits(batch_bytes=1_000)))
+    put(node, b"hot", bytes(2_000), hint_for=B, partition=FOREIGN)
+    put(node, b"cold", b"v", hint_for=B, partition=FOREIGN, put_id=b"2")
+    node.on_tick(NOW, frozenset())
+    put(node, b"hot", bytes(2_000), hint_for=B, partition=FOREIGN, put_id=b"3")
+    delivered(node, B)
+    assert node.on_tick(NOW, frozenset())[0].message.keys == [b"cold"]
+
+
 def test_hinted_handoff_limits_the_batch_size_and_sends_an_oversized_value_alone() -> None:
     """Without a byte limit, 512 keys of 1 MB would exceed the frame size on every attempt."""
     node = replica(settings=Settings(partitions=2, limits=Limits(batch_bytes=1_000)))
