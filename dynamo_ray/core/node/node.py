@@ -516,6 +516,8 @@ class Node:
             self._ring, owned, closed, message, ANY_EPOCH
         ):
             return self.on_peer(self.replica.node, message, CLOSED)
+        if (refused := self.admission.merge_refusal(message)) is not None:
+            return self.on_peer(self.replica.node, message, refused)
         return self._perform(self._serve(to, message, 0, self._now_ms, self._wall_ms))
 
     def _release(self) -> list[NodeEffect]:

@@ -84,6 +84,7 @@ class AntiEntropy:
         self._page_bytes = min(PAGE_BYTES, page_bytes)
         self._current: Comparison | None = None
         self._request: NodeRequest | None = None
+        self._is_local = False  # whether `_request` went to this node itself
         self._now_ms = self._sent_ms = NEVER
         self._comparisons = self._received = self.keys_sent = self.bytes_moved = 0
 
@@ -174,6 +175,7 @@ class AntiEntropy:
     def _send(self, node: bytes, message: NodeRequest) -> list[Effect]:
         assert self._request is None, "one request is open at a time"
         self._request, self._sent_ms = message, self._now_ms
+        self._is_local = node == self._replica.node
         return [Send(node, message)]
 
     def _fetch(self, current: Comparison) -> Fetch:
@@ -210,6 +212,11 @@ class AntiEntropy:
             return self._on_subtree_digests(current, reply)
         if isinstance(request, Enumerate) and isinstance(reply, Enumerated):
             return self._on_page(current, reply)
+        if isinstance(request, Merge) and isinstance(reply, Refused) and not self._push_only:
+            # A full node may still have keys that the other lacks, so only one direction stops.
+            (current.pull if self._is_local else current.push).clear()
+            current.is_complete = False
+            return True
         return isinstance(request, Merge) and isinstance(reply, Merged)
 
     def _on_compared(self, current: Comparison, reply: Compared) -> bool:

@@ -22,6 +22,7 @@ from dynamo_ray.core.messages.repair import (
     SubtreeDigests,
 )
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.repair import sync as syncs
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
@@ -310,6 +311,25 @@ def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers(
     for _ in range(400):
         world.tick(A, 100)
     assert world.sent[0][0] == B and world.held(C) == {b"k": OLD}
+
+
+@pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
+@pytest.mark.parametrize("lack", ["memory", "disk"])
+def test_node_at_its_hard_limit_gives_keys_to_anti_entropy_but_takes_none(
+    monkeypatch: pytest.MonkeyPatch, full: bytes, lack: str
+) -> None:
+    monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 2)
+    held = {node: {b"%d%s" % (i, node): OLD for i in range(6)} for node in (A, B)}
+    world = pair(dict(held[A]), dict(held[B]))
+    admission = world.nodes[full].admission
+    if lack == "memory":
+        admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    else:
+        admission.disk.on_sample(DiskSpace(10, 1000, 100, 0, 0))
+    world.tick(A)
+    assert world.held(full) == held[full]
+    assert world.held(B if full == A else A) == held[A] | held[B]
+    assert world.nodes[A].repair_status()["round_s"] is None
 
 
 def test_anti_entropy_round_stays_unfinished_while_a_peer_reports_possible_data_loss() -> None:
