@@ -91,7 +91,7 @@ class Rebuild:
         self._max_parallel = MAX_PARALLEL
         self._unreachable: frozenset[bytes] = frozenset()
         self._now = 0.0
-        self._recording: frozenset[int] = frozenset()
+        self._recording: frozenset[int] | None = None  # None unless a recording is under way
 
     def on_tick(
         self,
@@ -112,13 +112,15 @@ class Rebuild:
         out = self._start_more()
         # Partitions that this node does not own stay in doubt, because it may own them later.
         sure = frozenset(p for p in doubted & owned if self._is_enough(p))
-        if sure and not self._recording:
+        if sure and self._recording is None:
             self._recording = sure
             out.append(MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True)))
         return out
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
+        if self._recording:  # a partition that leaves will miss writes, even if it returns
+            self._recording = frozenset(p for p in self._recording if self._me in ring.owners(p))
         for partition in list(self._progress):
             if before.owners(partition) != ring.owners(partition):
                 self._forget(partition)
@@ -158,9 +160,9 @@ class Rebuild:
         return self._continue(partition, current)
 
     def on_recorded(self) -> None:
-        for partition in self._recording:
+        for partition in self._recording or ():
             self._forget(partition)  # a ring change may have restarted its rebuild
-        self._recording = frozenset()
+        self._recording = None
 
     def _forget(self, partition: int) -> None:
         current = self._progress.pop(partition, None)
@@ -168,10 +170,10 @@ class Rebuild:
             self._in_flight -= 1
 
     def _on_fsynced(self, is_merged: bool) -> list[RebuildEffect]:
-        assert self._recording
-        if is_merged:
+        assert self._recording is not None
+        if is_merged and self._recording:
             return [RecordComplete(self._recording)]
-        self._recording = frozenset()
+        self._recording = None
         return []
 
     def _current(self, node: bytes, request: Copy) -> _Progress | None:

@@ -358,3 +358,20 @@ def test_page_for_an_equal_request_of_an_earlier_attempt_is_ignored() -> None:
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
     assert asked.message == delayed.message
     assert world.perform(delayed) == [] and world.perform(asked)
+
+
+def test_rebuild_does_not_count_for_a_partition_that_left_and_returned_during_the_fsync() -> None:
+    """The node has missed the writes in between."""
+    world = World(n=2, w=2)
+    world.tick()
+    (probe,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0)
+    other = Member(b"node   9", "n9")
+    members, slots = (*world.ring.members, other), (other.node, *world.ring.slots[1:])
+    world.rebuild.on_ring(replace(world.ring, members=members, slots=slots))
+    world.rebuild.on_ring(world.ring)
+    for effect in world.perform(probe):
+        world.perform(effect)
+    assert world.doubted == ONE
+    world.tick()
+    world.tick()
+    assert not world.doubted
