@@ -117,7 +117,8 @@ class TransferTarget:
         if refused is not None:
             return [Reply(to, refused)]
         self._offered.add(message.partition)
-        self._replica.forest.restart(message.partition)  # copies may have been deleted until now
+        # The source would not send keys that a tree includes, even if they were undone or deleted.
+        self._replica.forest.restart(message.partition)
         self._tokens += 1
         token = self._replica.dots.prefix + self._tokens.to_bytes(4, "big")
         self._sessions[message.partition] = TransferSession(

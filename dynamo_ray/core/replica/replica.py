@@ -206,8 +206,6 @@ class Replica:
         may_name_former_owners = not self.queue.is_persisted(self._placed_at)
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
             self._on_changed(changes.partitions, changes.keys)
-            for partition in set(changes.partitions):
-                self.forest.restart(partition)
         if may_name_former_owners and self._ring is not None:
             self.hints.on_ring(self._ring, self.node, self.maps)
         self.dots.end()

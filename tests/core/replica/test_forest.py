@@ -55,14 +55,15 @@ def test_merkle_tree_is_restored_after_a_failed_append() -> None:
     assert root(at.forest) == before
 
 
-def test_merkle_tree_that_was_hashed_in_the_background_includes_no_undone_write() -> None:
-    at = replica(k=STATE)
-    mint(at, b"l")
-    at.forest._effort = 0
-    assert not at.forest.is_ready(0)
-    at.forest.on_tick()
-    at.on_append_failed()
-    assert root(at.forest) == from_scratch({b"k": STATE})
+def test_hashing_of_a_large_partition_ends_although_appends_keep_failing() -> None:
+    at = replica(**{str(i): STATE for i in range(10 * MANY)})
+    for _ in range(20):
+        at.on_merge("to", Merge([b"k"], [0], [STATE]))
+        at.on_append_failed()
+        at.forest.on_tick()
+        if at.forest.is_ready(0):
+            return
+    pytest.fail("a node with a full disk would refuse every comparison")
 
 
 def test_merkle_tree_is_built_only_on_demand_and_never_for_an_empty_partition() -> None:
