@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from itertools import islice
 from struct import Struct
 
-from dynamo_ray.core.exact.content import MAX_AHEAD_MS
+from dynamo_ray.core.messages.exact import MAX_AHEAD_MS
 
 ID_BYTES = 16
 CLIENT_BYTES = 5

@@ -20,13 +20,13 @@ from dynamo_ray.core.messages.exact import (
     Outcome,
     if_absent_since,
 )
+from dynamo_ray.core.messages.exact import MAX_AHEAD_MS as MAX_AHEAD_MS
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 ID_BYTES = 16
 TIME = struct.Struct(">Q")
 ID_RETENTION_MS = 60_000
 MAX_RECENT_IDS = 1024
-MAX_AHEAD_MS = 86_400_000
 VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a restore
 NO_SUM = -(1 << 63)
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.

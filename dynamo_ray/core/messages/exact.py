@@ -23,6 +23,7 @@ from dynamo_ray.core.messages.messages import Failure
 from dynamo_ray.core.values import value
 
 MAX_DIGITS, MAX_SUM = 19, (1 << 63) - 1  # of a number that can be added; of a sum, without sign
+MAX_AHEAD_MS = 86_400_000  # owners refuse an operation id whose timestamp is further ahead
 IF_PRESENT = -1
 """The condition that the key has a value."""
 IF_INTEGER = -2
