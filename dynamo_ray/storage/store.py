@@ -305,11 +305,11 @@ class Store:
         Returns the number deleted. Must not run during an append. The caller must save the
         segments' put ids with `save_puts`, so that the node still detects retries after a restart.
         """
-        self._update_covered()
+        removed = self.cut_log()  # first, because a full disk has no space for a new segment
         with self._sync_guard():
             if self.position <= self._covered:
                 self._ready.begin_segment()
-        return self._ready.cut(self._covered)
+        return removed + self.cut_log()
 
     def proved(self, partitions: Iterable[int]) -> None:
         """Durably mark partitions as complete: no longer suspected of missing any writes."""

@@ -24,6 +24,7 @@ from tests.storage.stores import (
     record,
     recovered,
     replayed,
+    started,
 )
 
 SEGMENT = 1500
@@ -164,3 +165,18 @@ def test_power_loss_on_a_full_disk_loses_no_fsynced_record(room: int) -> None:
         found = looked_at(left, boot_id="boot 2", durability="synced")
         assert held(found) in scenario.may_find(scenario.durable), (when, found.notes)
         assert found.complete and not found.suspect, (when, found.notes)
+
+
+def test_log_that_a_snapshot_covers_is_released_on_a_completely_full_disk() -> None:
+    disk, records = MemoryDisk(), [record(n) for n in range(12)]
+    store = started(disk, SEGMENT)
+    for one in records:
+        store.append([one])
+    writer = store.begin_snapshot()
+    for partition in range(PARTITIONS):
+        writer.write(partition, [one for one in records if one.partition == partition])
+    writer.finish()
+    disk.room = 0
+    store.release_log()
+    assert not store.has_covered
+    assert held(looked_at(disk.killed())) == replayed(records)
