@@ -151,9 +151,10 @@ class _BackupWriter:
                 try:
                     await self._write(self._new.write_exact, partition, rows)
                 except UnavailableError:
-                    if await self._reader.exact_keys():
+                    # Nothing is missing if enough nodes report that they have no exact keys.
+                    reader = self._reader
+                    if await reader.exact_keys() or len(reader.missing) >= reader.config.settings.w:
                         raise
-                    # No node has exact keys, so nothing is missing.
             self._done += 1
             self._on_progress(self._done, self._total, self._keys, self._bytes)
 

@@ -76,9 +76,10 @@ class Reader:
             yield effect
 
     async def exact_keys(self) -> int:
-        """Estimate the cluster's number of linearizable keys from the responsive nodes' counts."""
+        """Estimate the cluster's number of linearizable keys. Adds silent nodes to `missing`."""
         ring = self._nodes.ring
         statuses = await self._nodes.statuses([member.node for member in ring.members])
+        self.missing.update(node for node, status in statuses.items() if status is None)
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
         return -(-int(held) // ring.copies)
 

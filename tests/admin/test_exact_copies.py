@@ -13,6 +13,7 @@ from dynamo_ray.admin.exact import scan_exact
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult
+from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.votes import compare, votes_on
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership.slots import placed
@@ -182,6 +183,28 @@ def test_backup_without_a_majority_works_only_if_it_skips_linearizable_keys(tmp_
                 await create(session, cluster.credentials, to, "1", ignore)
             backup = await create(session, cluster.credentials, to, "1", ignore, exact=False)
             assert (backup.counts.keys, backup.exact_keys) == (1, 0)
+
+    run(scenario())
+
+
+def test_backup_does_not_take_silent_nodes_for_nodes_without_linearizable_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nodes stall after the backup has read their ordinary keys."""
+    list_exact = Reader.exact
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=Settings(partitions=1)) as cluster:
+            client = await filled(cluster)
+
+            def stalled(reader: Reader, partition: int, may_wait: bool) -> object:
+                for name in cluster.nodes:
+                    cluster.hang(name)
+                return list_exact(reader, partition, may_wait)
+
+            monkeypatch.setattr(Reader, "exact", stalled)
+            with pytest.raises(UnavailableError, match="0 of 3 owners listed their exact keys"):
+                await back_up(cluster, client, tmp_path / "backups")
 
     run(scenario())
 
