@@ -120,7 +120,10 @@ class NodeConnections:
             connection = await connect(record.host, record.port, self._credentials)
         except WireError:
             return  # the caller reports the node as missing
-        self._connections[node] = connection
+        if connection.welcome and connection.welcome.identity.server_id == node:
+            self._connections[node] = connection
+        else:  # another member has taken the node's address
+            connection.close()
 
 
 def json_in(

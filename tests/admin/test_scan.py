@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -18,6 +19,7 @@ from dynamo_ray.core.scan.partition_scan import Page, RequestPage
 from dynamo_ray.core.settings import Settings, settings_from
 from dynamo_ray.core.versions.version import decode, values
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.wire.handshake import Identity
 from tests.support.loopback import Loopback, run, until
 
 ONE = Settings(partitions=1)
@@ -72,6 +74,29 @@ def test_partition_scan_tolerates_one_dead_replica_but_fails_with_two(tmp_path: 
             with pytest.raises(UnavailableError, match=r"3 of 5 nodes .* fewer than 4") as caught:
                 await read_all(cluster)
             assert (caught.value.required, caught.value.alive) == (4, 3)
+
+    run(scenario())
+
+
+def test_node_that_listens_at_the_address_of_a_dead_node_does_not_answer_for_it(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
+            address = cluster.nodes["n1"].record
+            assert address is not None
+            await cluster.kill_node("n1")
+            await cluster.kill_node("n2")
+            moved = await cluster.start_node("n2", first_start=False)
+            assert moved.listener is not None
+            await moved.listener.close()
+            identity = Identity(cluster.config.cluster_id, moved.me, b"i" * 14)
+            await moved.open(address.host, address.port, identity)
+            client = await cluster.connect()
+            async with open_reader(client.session, cluster.credentials) as reader:
+                with suppress(UnavailableError):
+                    await all_of(reader)
+                assert cluster.config.member("n1").node in reader.missing
 
     run(scenario())
 
