@@ -162,9 +162,10 @@ def remove(disk: Disk, number: int) -> None:
 
 
 def remove_others(disk: Disk, number: int) -> None:
-    for other in list_snapshots(disk):
-        if other != number:
-            remove(disk, other)
+    with suppress(StorageError):  # an error here would make the caller abandon a finished snapshot
+        for other in list_snapshots(disk):
+            if other != number:
+                remove(disk, other)
 
 
 def read_manifest(disk: Disk, owner: StoreId, partitions: int, number: int) -> SnapshotInfo:

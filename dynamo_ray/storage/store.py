@@ -147,8 +147,7 @@ class Store:
         found = replay.found
         if not found.damages:
             # An unfinished snapshot may occupy the disk space that the next one needs.
-            with suppress(StorageError):
-                remove_others(self._disk, found.generation.number if found.generation else 0)
+            remove_others(self._disk, found.generation.number if found.generation else 0)
         doubted = identity.doubted | found.quarantined
         if found.suspect or not self._is_proved(replay, is_same_boot):
             doubted = frozenset(range(identity.partitions))

@@ -18,6 +18,7 @@ from dynamo_ray.storage.errors import (
     AppendFailedError,
     DamagedFileError,
     MalformedBatchError,
+    ReadFailedError,
     SnapshotFailedError,
     WriteFailedError,
 )
@@ -170,6 +171,29 @@ def test_a_second_snapshot_replaces_the_first_once_it_is_durable() -> None:
     assert list_snapshots(disk) == [2]
     found = looked_at(disk.killed())
     assert held(found) == {**TRUTH, **replayed([record(99)])} and found.frames == 0
+
+
+def test_snapshot_stays_finished_if_the_old_ones_cannot_be_listed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A caller abandons a snapshot whose `finish` fails, but the log would still be deleted."""
+
+    def names(path: str) -> list[str]:
+        raise ReadFailedError(path, "Too many open files")
+
+    disk = with_snapshot()
+    store = started(disk)
+    new_snapshot = store.begin_snapshot()
+    for n in range(PARTITIONS):
+        new_snapshot.write(n, [one for one in [*RECORDS, record(99)] if one.partition == n])
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(disk, "names", names)
+            new_snapshot.finish()
+    except ReadFailedError:
+        new_snapshot.abandon()
+    store.release_log()
+    assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99)])}
 
 
 # ---- snapshots that cannot be finished
