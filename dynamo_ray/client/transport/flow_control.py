@@ -273,32 +273,30 @@ class TrackedRequest:
     def _on_failures(self, reply: Any) -> None:
         if self._partial is not None:
             reply = with_retried(self._partial, self._rows, reply, is_strict(self.message))
-        again = overloaded_rows(reply)
-        is_retrying = bool(again) and self._schedule_retry()
+        # Abandoned rows count as overloaded too, but are no longer part of the message.
+        sent, overloaded = self._rows or range(len(self.message.keys)), set(overloaded_rows(reply))
+        rows = [at for at, row in enumerate(sent) if row in overloaded]
+        is_retrying = bool(rows) and self._schedule_retry()
         if is_retrying:
-            before = self._rows or range(len(self.message.keys))
-            still = set(again)
-            rows = [at for at, row in enumerate(before) if row in still]
-            self._narrow(rows)
-            self._partial, self._rows = reply, again
+            self._partial = reply
+            self._narrow(sent, rows)
         self.on_answer(reply, not is_retrying)
 
-    def _narrow(self, rows: list[int]) -> None:
+    def _narrow(self, sent: Sequence[int], rows: list[int]) -> None:
         self.weight = self.weight * len(rows) // len(self.message.keys)
-        self.message = select_rows(self.message, rows)
+        self.message, self._rows = select_rows(self.message, rows), [sent[at] for at in rows]
 
     def _send_again(self) -> None:
         # A cancelled put must not be resent, because it could overwrite a later write.
-        before = self._rows or list(range(len(self.message.keys)))
-        rows = [at for at, row in enumerate(before) if self.awaits(row)]
-        if len(rows) < len(before):
+        sent = self._rows or range(len(self.message.keys))
+        rows = [at for at, row in enumerate(sent) if self.awaits(row)]
+        if len(rows) < len(sent):
             if self._partial is None:
                 self._partial = refused_reply(self.message, ABANDONED)
             if not rows:
                 self.on_answer(self._partial, True)
                 return
-            self._narrow(rows)
-            self._rows = [before[at] for at in rows]
+            self._narrow(sent, rows)
         self.send()
 
     def _schedule_retry(self) -> bool:

@@ -311,6 +311,36 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize("cancelled", [(0, 1), (0, 3), (1, 2), (3, 0)])
+def test_puts_cancelled_between_retries_do_not_affect_the_others_in_their_batch(
+    cancelled: tuple[int, int],
+) -> None:
+    async def scenario() -> None:
+        keys = [b"%d" % i for i in range(4)]
+        session = PartlyBusySession(set(keys))
+        client = AsyncClient(session)  # type: ignore[arg-type]
+        first = asyncio.ensure_future(client.put(b"first", b"so that the others leave together"))
+        puts = [asyncio.ensure_future(client.put(key, b"v")) for key in keys]
+        left = list(cancelled)
+
+        def answer(message: Any) -> PutDone:
+            if not left or message.keys[0] not in keys:
+                return PutDone(list(message.keys))
+            puts[left.pop(0)].cancel()
+            rows = range(len(message.keys))
+            return PutDone([None for _ in rows], [ONE_BUSY._replace(index=row) for row in rows])
+
+        session._answer = answer  # type: ignore[method-assign]
+        await first
+        others = [row for row in range(4) if row not in cancelled]
+        async with asyncio.timeout(10):
+            ends = await asyncio.gather(*(puts[row] for row in others))
+        assert [end.context for end in ends] == [keys[row] for row in others]
+        assert session.asked[-1].keys == [keys[row] for row in others]
+
+    run(scenario())
+
+
 def test_batch_calls_and_concurrent_gets_succeed_despite_a_temporary_overload() -> None:
     async def scenario() -> None:
         session = PartlyBusySession({b"1", b"3"})
