@@ -19,8 +19,9 @@ from dynamo_ray import native
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.pool import RANDOM_BYTES, refutation
 from dynamo_ray.core.membership.ring import Ring, partition_of
-from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import (
     DIGESTS,
@@ -80,6 +81,7 @@ class Member:
         self.placement = placed(config, view)
         self.me = me
         self.record: MemberRecord | None = None
+        self._is_joining = False  # from `join` until a node has answered a gossip exchange
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
@@ -103,7 +105,7 @@ class Member:
         )
         self._rng = runtime.rng()
         self._gossip = GossipDriver(
-            view, self.peers, self._accepted, self._rng, self.learn, self.on_gossip_done
+            view, self.peers, self._accepted, self._rng, self.learn, self._on_exchanged
         )
         self._tasks = OrderedSet[asyncio.Task[None]]()
         self._closing = False
@@ -212,11 +214,25 @@ class Member:
 
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
-        self.record = record
-        self.placement = self.placement.learn(View().with_records([record]))
+        self._is_joining = True
+        self._set_record(record)
         self._follow_view(ring_changed=True)
         self._spread()
         self.spawn(self._tick_loop())
+
+    def announce(self, member_record: MemberRecord) -> None:
+        before = self.placement
+        self._set_record(member_record)
+        self._follow_change(before)
+
+    def _set_record(self, record: MemberRecord) -> None:
+        """Make `record` this member's record in the view, unless the member has left."""
+        # An earlier process of this member has the greater record if its clock was ahead.
+        known = self.view.records.get(record.key, record)
+        if known > record and (known.host or known.member != self.me):
+            record = refutation(record, known, wall_ms(), runtime.random_bytes(RANDOM_BYTES))
+        self.record = record
+        self.placement = self.placement.learn(View().with_records([record]))
 
     async def wait_for_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
         self._follow_view()
@@ -236,6 +252,11 @@ class Member:
     def learn(self, view: View) -> None:
         before = self.placement
         self.placement = before.learn(view)
+        if self._is_joining and self.record is not None:  # later, a greater record is a successor's
+            self._set_record(self.record)
+        self._follow_change(before)
+
+    def _follow_change(self, before: Placement) -> None:
         if self.placement is not before:
             self._follow_view(self.placement.ring is not before.ring)
             self.before_flush(self._spread)
@@ -367,6 +388,10 @@ class Member:
 
     def exchange(self, node: bytes) -> None:
         self._gossip.exchange(node)
+
+    def _on_exchanged(self, node: bytes, view: View | None) -> None:
+        self._is_joining &= view is None
+        self.on_gossip_done(node, view)
 
     def _spread(self, widely: bool = False) -> None:
         if not self._closing:

@@ -110,7 +110,7 @@ def find_leave_record(name: str, view: View) -> MemberRecord | None:
 def refutation(
     record: MemberRecord, claim: MemberRecord, wall_ms: int, random_bytes: bytes
 ) -> MemberRecord:
-    """Return a newer copy of a coordinator's `record`, to refute a false `claim` that it left."""
+    """Return a newer copy of a member's `record`, which overrides the outdated record `claim`."""
     # The record with the greater incarnation wins when views are merged.
     return replace(record, incarnation=_next_incarnation(claim.incarnation, wall_ms, random_bytes))
 

@@ -20,12 +20,7 @@ from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
-from dynamo_ray.core.membership.pool import (
-    RANDOM_BYTES,
-    find_leave_record,
-    leave_record,
-    refutation,
-)
+from dynamo_ray.core.membership.pool import find_leave_record, leave_record
 from dynamo_ray.core.messages.encoding import (
     NEEDS_UPGRADE,
     NO_KEEP_EXPIRY,
@@ -224,10 +219,7 @@ class CoordinatorServer(SlowPath):
             self.watches.stop()
         else:
             # The record is from an earlier process of this name, so publish a newer record.
-            self.record = refutation(
-                self.record, left, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
-            )
-            self.placement = self.placement.learn(View().with_records([self.record]))
+            self._set_record(self.record)
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         """Retry the requests that `node` had refused because it had another version of the ring.

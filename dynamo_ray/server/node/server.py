@@ -292,10 +292,6 @@ class NodeServer(Member):
         assert self.record is not None
         self.announce(replace(self.record, weight=weight, revision=self.record.revision + 1))
 
-    def announce(self, member_record: MemberRecord) -> None:
-        self.record = member_record
-        self.learn(View().with_records([member_record]))
-
     # ---- ticks
 
     def on_tick(self) -> None:

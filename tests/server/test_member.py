@@ -1,0 +1,76 @@
+"""Tests of the membership record that a member publishes when its system clock has gone back."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo_ray.server.coordinator.server import open_coordinator
+from dynamo_ray.server.member import Member
+from tests.support.loopback import HOST, Loopback, run, until
+
+
+def set_clock_back() -> None:
+    process: Any = asyncio.get_running_loop()
+    process.wall_offset_s -= 3600
+
+
+async def published(cluster: Loopback, server: Member) -> None:
+    """Wait until all nodes have the current record of `server`."""
+    views = cluster.nodes.values()
+    await until(lambda: all(server.record in one.view.records.values() for one in views), 10)
+
+
+@pytest.mark.parametrize("knows_old_record", [True, False])
+def test_coordinator_that_restarts_with_an_earlier_clock_publishes_its_address(
+    tmp_path: Path, knows_old_record: bool
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            await published(cluster, cluster.coordinators["c1"])
+            await cluster.kill_coordinator("c1")
+            set_clock_back()
+            view = cluster.nodes["n1"].view if knows_old_record else cluster.view()
+            server = await open_coordinator(cluster.config, cluster.secrets, "c1", HOST, view)
+            cluster.coordinators["c1"] = server
+            await published(cluster, server)
+
+    run(scenario())
+
+
+def test_node_that_restarts_with_an_empty_disk_and_an_earlier_clock_is_reached(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            await cluster.kill_node("n1")
+            shutil.rmtree(tmp_path / "n1")
+            set_clock_back()
+            node = await cluster.start_node("n1", first_start=False)
+            await published(cluster, node)
+            await cluster.settled()
+            incarnation = node.incarnation
+            node.renew()
+            await until(lambda: node.incarnation != incarnation)
+            node.weigh(0.0)
+            await published(cluster, node)
+
+    run(scenario())
+
+
+def test_coordinator_that_still_runs_leaves_its_name_to_its_successor(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            await asyncio.sleep(2)
+            old = cluster.coordinators["old"] = cluster.coordinators["c1"]
+            record = old.record
+            set_clock_back()
+            new = await cluster.start_coordinator("c1")
+            await asyncio.sleep(5)
+            assert old.record == record and old.view.coordinators() == [new.record]
+
+    run(scenario())
