@@ -29,7 +29,6 @@ def unreferenced_keys(
 
     `entries` must be the thread's whole history. Keys that a run may still commit are kept.
     """
-    areas = {head.value_area, head.page_area, head.staging_area}
     referenced = {(one.epoch, one.number) for entry in entries for one in large_values(entry)}
     next_value = head.epoch, head.value_count  # the current run may be writing this and later ones
 
@@ -39,7 +38,7 @@ def unreferenced_keys(
             return value not in referenced and value < next_value
         if key.startswith(keys.pages(head.value_area)):  # a copy stores both kinds in one area
             return head.value_area != head.page_area
-        return keys.area_of(key) not in areas
+        return keys.area_of(key) not in head.areas
 
     return [key for key in listed if is_garbage(key)]
 

@@ -124,6 +124,10 @@ class Head(NamedTuple):
     def is_empty(self) -> bool:
         return not self.entries and not self.flush_count
 
+    @property
+    def areas(self) -> tuple[str, ...]:
+        return self.value_area, self.page_area, self.staging_area
+
 
 def large_values(entry: Entry) -> list[BlobRef]:
     bodies = [entry.body]

@@ -105,7 +105,7 @@ class Thread:
         for large, value in (values or {}).items():
             items |= self.keys.split(head.value_area, large, value)
         if head.value_area == flushed.value_area:
-            await self._renew_data(state.head)
+            await self._renew_data(state)
         if items:
             await self.store(items, head)
         encoded = encode_head(head, self._encoder)
@@ -175,8 +175,9 @@ class Thread:
             )
         return state
 
-    async def _renew_data(self, head: Head) -> None:
+    async def _renew_data(self, state: State) -> None:
         """Extend the TTLs of a LangGraph thread's data, so that none expires before the thread."""
+        head = state.head
         if head.ttl_s is None or not (head.flush_count or head.has_large_values):
             return
         now = runtime.monotonic()
@@ -186,8 +187,11 @@ class Thread:
         left_s = (await self.connection.get(marker)).left_s
         if not left_s:
             listed = await self.connection.keys(self.keys.data)
-            others = [key for key in listed if key != marker]
-            await self.connection.renew_many(others, DATA_LIFETIME * head.ttl_s)
+            if (await self.connection.get(self.keys.head)).version != state.version:
+                return  # the commit will fail, and the thread may have other areas by now
+            # Other areas hold garbage, such as an expired thread that had the same id.
+            own = [key for key in listed if key != marker and self.keys.area_of(key) in head.areas]
+            await self.connection.renew_many(own, DATA_LIFETIME * head.ttl_s)
             left_s = RENEWAL_INTERVAL * head.ttl_s
             await self.connection.put_many({marker: b""}, left_s)
         self._renewed = head.value_area, now + left_s
