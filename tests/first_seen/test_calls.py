@@ -426,3 +426,26 @@ def test_each_key_is_reported_as_new_exactly_once_despite_crashes_and_hangs(tmp_
 
     on_cluster(tmp_path, scenario)
     assert len(named) > 500 and firsts == Counter(named)
+
+
+@pytest.mark.extended
+def test_call_times_out_if_loading_the_set_is_stuck_at_an_unanswered_read(tmp_path):
+    async def scenario(cluster, exact):
+        await exact.first_seen(["a"])
+        service = cluster.coordinators[serving(cluster)[0]].add_ons.first_seen
+        service.cache.evict(float("inf"))
+        ask, loop = service._ask, asyncio.get_running_loop()
+
+        def hang_at_second_segment(request, expires, answer):
+            if any(key.endswith(b":000000000001") for key in request.keys):
+                loop.call_at(expires, answer, Refused(Code.UNKNOWN))
+            else:
+                ask(request, expires, answer)
+
+        service._ask = hang_at_second_segment
+        with pytest.raises(OperationTimeoutError):
+            await asyncio.wait_for(exact.first_seen(["a"]), 60)
+        service._ask = ask
+        assert await exact.first_seen(["a", "b"]) == [False, True]
+
+    on_cluster(tmp_path, scenario)

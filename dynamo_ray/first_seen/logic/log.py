@@ -92,7 +92,8 @@ class SeenLog(Generic[To]):
         self._on_segment = on_segment
         self._step_bytes = min(STEP_BYTES, value_bytes)
         self.length = 0  # of the part of the log that is in the index
-        self.is_behind = self._is_loading = True
+        self.is_behind = True
+        self._is_loading = False  # the last read made progress, so callers keep waiting
         self._is_reading = False
         self._page = 1
         self._queue = BatchQueue[Waiter[To]](BatchPolicy(), Waiter.size)
@@ -121,7 +122,7 @@ class SeenLog(Generic[To]):
 
     def expire(self, now: float) -> list[Reply[To]]:
         """Return a timeout or "still loading" reply for each queued request past its deadline."""
-        late = LOADING if self._is_loading and self.length else TIMED_OUT
+        late = LOADING if self._is_loading else TIMED_OUT
         replies = [Reply(one.to, late) for one in self._queue.rows if one.deadline <= now]
         if replies:
             self._queue.rows = deque(one for one in self._queue.rows if one.deadline > now)
@@ -153,7 +154,7 @@ class SeenLog(Generic[To]):
         error reply for each client that is waiting to add keys to the set.
         """
         assert self._is_reading and self._round is None
-        self._is_reading, size = False, 0
+        self._is_reading, self._is_loading, size = False, True, 0
         for count, segment in enumerate(page, 1):
             if segment is None:
                 self.is_behind = self._is_loading = False
@@ -186,7 +187,8 @@ class SeenLog(Generic[To]):
         # A segment that is stored late is valid, and its callers find it when they ask again.
         waiters = [*(self._round.waiters if self._round else ()), *self._queue.rows]
         self._queue.rows.clear()
-        self._round, self._is_reading, self._page = None, False, 1
+        self._round, self._page = None, 1
+        self._is_reading = self._is_loading = False
         return [Reply(one.to, refusal) for one in waiters]
 
     def _add(self, segment: bytes) -> None:
