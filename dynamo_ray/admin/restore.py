@@ -248,6 +248,8 @@ class _Restorer:
     def _batches(self, keys: Sequence[bytes], states: Sequence[bytes]) -> Iterator[_Batch]:
         batches: dict[tuple[bytes, ...], _Batch] = {}
         sizes: dict[tuple[bytes, ...], int] = {}
+        # The key that fills a batch may take another half of a frame.
+        max_bytes = min(BATCH_BYTES, self._settings.limits.frame_bytes // 4)
         for key, state in zip(keys, states, strict=True):
             ring = self._nodes.ring
             partition = partition_of(key, ring.partitions)
@@ -258,7 +260,7 @@ class _Restorer:
             batch.partitions.append(partition)
             batch.states.append(state)
             sizes[owners] = sizes.get(owners, 0) + len(key) + len(state)
-            if len(batch.keys) >= BATCH_KEYS or sizes[owners] >= BATCH_BYTES:
+            if len(batch.keys) >= BATCH_KEYS or sizes[owners] >= max_bytes:
                 yield batches.pop(owners)
                 sizes[owners] = 0
         yield from batches.values()

@@ -17,7 +17,7 @@ from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Code, Merge, Refused
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Settings, settings_from
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.errors import (
     BackupError,
@@ -230,6 +230,21 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
             assert "nothing was applied" not in str(caught.value)
             with pytest.raises(UnavailableError):
                 await restored(cluster, where, dry_run=True)
+
+    run(scenario())
+
+
+def test_restore_stays_within_a_small_frame_limit(tmp_path: Path) -> None:
+    limits = {"value_bytes": 4096, "sibling_bytes": 8192, "batch_bytes": 8192, "frame_bytes": 16384}
+    settings = settings_from({"partitions": 1, "limits": limits})
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=settings) as cluster:
+            client = await cluster.connect()
+            for i in range(10):
+                await client.put(f"k{i}", b"v" * 3000, w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            assert await restored(cluster, where) == RestoreResult(10, [])
 
     run(scenario())
 
