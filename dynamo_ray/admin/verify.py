@@ -1,6 +1,7 @@
 """Read-only check that all owners of each partition hold the same data. Needs no Ray.
 
-Writes in progress also make copies differ, so a difference is reported only if it outlasts a pause.
+Writes in progress also make copies differ, so a difference is reported only if it outlasts a pause,
+and at least one copy does not change during that pause.
 """
 
 from __future__ import annotations
@@ -92,7 +93,11 @@ class _Comparison:
             if differing and not self.parted:
                 await asyncio.sleep(SETTLE_S)
                 again = await self._differing_keys(nodes, set(map(bucket_of, differing)))
-                differing = {key: held for key, held in again.items() if key in differing}
+                differing = {
+                    key: again[key]
+                    for key, held in differing.items()
+                    if key in again and any(held.get(n) == again[key].get(n) for n in nodes)
+                }
         if differing:
             lacking = {
                 self._names[node]: sum(node not in held for held in differing.values())

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from dynamo_ray.admin.repair import repair
 from dynamo_ray.admin.status import status
-from dynamo_ray.admin.verify import verify
+from dynamo_ray.admin.verify import _Comparison, verify
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.kinds import REPAIR
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -181,6 +182,34 @@ def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
 
             asyncio.get_running_loop().call_later(0.5, arrive)
             assert (await verify(client.session, cluster.credentials)).are_equal
+
+    run(scenario(), 40)
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_verify_reports_a_busy_key_only_if_an_owner_gets_none_of_its_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stuck: bool
+) -> None:
+    """The owners are read one after the other, and the key is written in between."""
+    read_keys, in_turn = _Comparison._keys, asyncio.Lock()
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            client = await cluster.connect(timeout_s=10)
+            await client.put("busy", b"x", w=3)
+            await cluster.compared()
+            behind = cluster.nodes[cluster.owners_of(b"busy")[2]]
+
+            async def keys(comparison: _Comparison, node: bytes, buckets: Any) -> Any:
+                async with in_turn:
+                    await client.put("busy", b"x", w=3)
+                    if is_stuck:
+                        forget(behind, 1)
+                    return await read_keys(comparison, node, buckets)
+
+            forget(behind, 1)
+            monkeypatch.setattr(_Comparison, "_keys", keys)
+            assert (await verify(client.session, cluster.credentials)).are_equal != is_stuck
 
     run(scenario(), 40)
 
