@@ -25,6 +25,7 @@ from dynamo_ray.core.messages.effects import (
     Renew,
     Reply,
     SendReply,
+    SendToPeer,
     Wake,
 )
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -196,6 +197,12 @@ class NodeServer(Member):
             self.log.write_soon()
 
     def _dispatch(self, out: Sequence[NodeEffect]) -> None:
+        # Queue the records first: a send that fails at once may cause later records.
+        for effect in out:
+            if isinstance(effect, Persist):
+                self._appends.append(effect)
+            elif isinstance(effect, PersistVotes):
+                self._exact_keys.persist(effect)
         for effect in out:
             if isinstance(effect, SendReply):
                 to: Any = effect.to
@@ -208,10 +215,6 @@ class NodeServer(Member):
                         reply_to(connection, each, Refused.KIND, to_fields(message.refused))
                 else:
                     reply_to(connection, call, message.KIND, to_fields(message))
-            elif isinstance(effect, Persist):
-                self._appends.append(effect)
-            elif isinstance(effect, PersistVotes):
-                self._exact_keys.persist(effect)
             elif isinstance(effect, Fsync):
                 self.log.sync()
             elif isinstance(effect, Renew):
@@ -224,7 +227,7 @@ class NodeServer(Member):
                 asyncio.get_running_loop().call_later(effect.after_ms / 1000, self._wake)
             elif isinstance(effect, Grant):
                 self.log.grant(effect)
-            else:
+            elif isinstance(effect, SendToPeer):
                 self._send(effect.node, effect.message, effect.epoch)
 
     def _wake(self) -> None:
