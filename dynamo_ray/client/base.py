@@ -17,14 +17,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
-from dynamo_ray.errors import (
-    BadRequestError,
-    ClosedError,
-    OperationTimeoutError,
-    OverloadedError,
-    TooManySiblingsError,
-    UnavailableError,
-)
+from dynamo_ray.errors import BadRequestError, ClosedError, DynamoError, OperationTimeoutError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
 
@@ -162,13 +155,13 @@ class BaseClient:
                     options = self._options(self._put_options, timeout_s=left_s)
                     return await self._write(row, options.again() if unknown else options)
             except OperationTimeoutError as error:
-                unknown = error
+                unknown = unknown if unknown and unknown.maybe_applied else error
             except BadRequestError as error:
                 if unknown is not None or not keeps_expiry:
                     raise unknown or error from None
                 # Older releases accept only a TTL, not an absolute expiry time.
                 row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
-            except (OverloadedError, UnavailableError, TooManySiblingsError):
+            except DynamoError:
                 if unknown is None:
                     raise
                 # This attempt was not applied, but an earlier one may be (rule known-outcomes).

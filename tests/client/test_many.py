@@ -30,6 +30,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from tests.client.test_results import longest, state_of
+from tests.support.loopback import run
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
@@ -261,6 +262,26 @@ def test_update_reports_maybe_applied_if_its_write_has_unknown_outcome_and_all_r
             assert getattr(raised.value, "maybe_applied", False) is (len(answers) > 1)
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("code", [Code.EXPIRED, Code.INVALID_CONTEXT, None])
+def test_error_of_a_retry_does_not_hide_that_an_update_may_have_been_applied(
+    code: Code | None,
+) -> None:
+    """Each retry fails with `code`. With None, the client is closed before the first retry."""
+
+    async def scenario() -> None:
+        def answer(_: Any) -> Any:
+            client._in_flight.closed = code is None
+            return PutDone([None], (Failure(0, code, 2, 0),)) if session.asked[1:] else UNKNOWN
+
+        session = ScriptedSession(answer)
+        client = AsyncClient(session)  # type: ignore[arg-type]
+        with pytest.raises(OperationTimeoutError) as raised:
+            await client._write_back(b"k", b"v", Found(None, b"seal", False))
+        assert raised.value.maybe_applied
+
+    run(scenario())
 
 
 def type_of(refused: Refused) -> type[Exception]:

@@ -16,13 +16,10 @@ from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.messages.exact import LATER_KINDS, Outcome
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
-    BadRequestError,
     ConditionFailedError,
     DynamoError,
     NotANumberError,
     OperationTimeoutError,
-    OverloadedError,
-    UnavailableError,
 )
 from dynamo_ray.process import runtime
 
@@ -74,7 +71,7 @@ class ExactWriter:
                 except OperationTimeoutError as error:
                     if not is_repeated or not error.maybe_applied:
                         raise
-                    result = await self._repeat(row, options, client, error, began)
+                    result = await self._repeat(shared, row, options, client, error, began)
                 finally:
                     generator.end(ids)
         if result.outcome and (refusal := refusal_of(result, write, write.key)):
@@ -84,6 +81,7 @@ class ExactWriter:
 
     async def _repeat(
         self,
+        shared: SharedSession,
         row: tuple[Any, ...],
         options: BatchOptions,
         client: Any,
@@ -94,7 +92,6 @@ class ExactWriter:
 
         `began` is the time of the first attempt. If the retries fail too, raises `first_error`.
         """
-        shared, _, _ = self._prepare(None)
         limit_s = shared.traffic.overall_s(options.timeout_s)
         budget = TimeBudget.of(None if limit_s is None else began + limit_s - runtime.monotonic())
         for _ in range(UNKNOWN_TRIES):
@@ -105,7 +102,7 @@ class ExactWriter:
                 try:
                     result: ExactResult = await shared.exact_writes.add(row, again, client)
                     return result
-                except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
+                except DynamoError:
                     # A failed retry says nothing about the first try (rule known-outcomes).
                     await asyncio.sleep(UNKNOWN_PAUSE_S)
         raise first_error

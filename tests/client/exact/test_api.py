@@ -232,6 +232,23 @@ def test_update_raises_maybe_applied_if_no_retry_reveals_its_outcome(
     run_scenario(owned, scenario)
 
 
+def test_update_does_not_report_an_applied_write_as_failed_if_its_client_is_closed() -> None:
+    def lose_reply(message: ClientExact) -> Any:
+        if any(message.ids) and not message.again:
+            owned.do(message)
+            clients[0]._in_flight.closed = True
+            return Refused(Code.UNKNOWN, "lost")
+        return None
+
+    owned, clients = RegisterSession(lose_reply), list[AsyncClient]()
+
+    async def scenario() -> None:
+        clients.append(AsyncClient(owned))  # type: ignore[arg-type]
+        assert await clients[0].exact.update("k", lambda value: b"once") == ExactWritten(1)
+
+    asyncio.run(scenario())
+
+
 def test_batch_reports_outcome_of_each_key() -> None:
     owned = RegisterSession()
 
