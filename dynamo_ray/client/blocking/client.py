@@ -83,6 +83,8 @@ class _InnerClient:
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
         """Connect if necessary, waiting at most `limit_s` seconds, and then run `operation`."""
+        if self.client is not None:  # another call has connected it since the caller looked
+            return await operation(self.client)
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:

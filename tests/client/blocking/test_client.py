@@ -190,6 +190,19 @@ def test_pickled_client_keeps_its_options(client: dynamo_ray.Client) -> None:
     assert client.get(key).found, "closing the copy should not close the original"
 
 
+def test_call_that_began_before_the_client_was_connected_opens_no_second_session(
+    client: dynamo_ray.Client,
+) -> None:
+    """A thread saw the client unconnected, but another thread's call has since connected it."""
+    inner = client._inner_client()
+    first = inner.client
+
+    async def used(one: dynamo_ray.AsyncClient) -> dynamo_ray.AsyncClient:
+        return one
+
+    assert inner.run(inner.connected(used, None)) is first
+
+
 def test_client_without_connection_details_cannot_be_pickled(client: dynamo_ray.Client) -> None:
     alone = dynamo_ray.Client(client._opener)
     with alone, pytest.raises(TypeError, match="cannot be pickled"):
