@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
@@ -388,7 +389,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         if not self._in_flight.closed:
             self._check_loop()
             self._in_flight.closed = True
-            await self._in_flight.drain(wait_s)
+            try:
+                await self._in_flight.drain(wait_s)
+            except asyncio.CancelledError:
+                await self._shared.leave(0)
+                raise
             await self._shared.leave(wait_s)
 
     def __repr__(self) -> str:

@@ -52,8 +52,10 @@ class SharedSession:
             self.waits.close()
             if _sessions.get(_key(self)) is self:
                 del _sessions[_key(self)]
-            await self.session.drain(wait_s)
-            self.session.close()
+            try:
+                await self.session.drain(wait_s)
+            finally:
+                self.session.close()
 
 
 _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()

@@ -332,6 +332,27 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_cancelled_close_still_closes_the_connections(is_abandoned: bool) -> None:
+    """`close` waits for a put, or for its request if the put's caller has gone."""
+
+    async def scenario() -> None:
+        async with connected(is_fast=False) as (one, client):
+            one.answer = lambda message: None
+            put = asyncio.create_task(client.put("key", b"value"))
+            await until(lambda: one.asked)
+            if is_abandoned:
+                put.cancel()
+            closing = asyncio.create_task(client.close(60))
+            await until(lambda: client._in_flight.closed)
+            closing.cancel()
+            await asyncio.wait([closing])
+            assert closing.cancelled() and not client.session.is_connected
+            await asyncio.gather(put, return_exceptions=True)
+
+    run_scenario(scenario)
+
+
 @needs_fast_path
 def test_first_of_many_concurrent_puts_is_sent_alone_and_the_rest_in_one_batch() -> None:
     async def scenario() -> None:
