@@ -133,6 +133,9 @@ class QueuedConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
+        if self._stall is not None:
+            self._stall.cancel()
+            self._stall = None
         if self._unwritten:
             self._write_pieces(self._unwritten)
         self.flush()

@@ -379,6 +379,24 @@ def test_stalled_connection_is_closed(on_one_loop: Any, new_pair: Any) -> None:
         assert net.ends.all() == [Failure.LOST]
 
 
+def test_connection_whose_buffer_drains_and_refills_is_not_closed_as_stalled(
+    on_one_loop: Any, new_pair: Any
+) -> None:
+    """The transport does not count acknowledged bytes, as on systems other than Linux."""
+
+    @on_one_loop
+    async def _(net: Any) -> None:
+        pair = new_pair(stall_s=10_000)
+        pair.near_wire.stuck = 3
+        pair.near.pause_writing()
+        timer = pair.near._stall
+        pair.near.resume_writing()
+        pair.near.pause_writing()
+        if not timer.cancelled():
+            timer._run()
+        assert pair.near.connected
+
+
 def test_invalid_bytes_close_only_the_receiving_connection(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
