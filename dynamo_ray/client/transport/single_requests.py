@@ -231,6 +231,7 @@ class SingleRequests:
 
     def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
         kind, row, options, waiter, call, sent_at = pending
+        sent_at += self._traffic.loop.time() - runtime.monotonic()  # the two clocks may differ
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
         request = self._kinds[kind].resume(channel, row, options, future, sent_at)
         left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))

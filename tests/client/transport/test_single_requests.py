@@ -332,6 +332,24 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
+@needs_fast_path
+def test_fast_path_put_is_retried_even_if_the_clock_of_the_event_loop_is_ahead() -> None:
+    """An event loop's clock may count the time in suspend, which `time.monotonic` omits."""
+
+    class Ahead(asyncio.SelectorEventLoop):
+        def time(self) -> float:
+            return super().time() + 3600
+
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (one, client):
+            answers = [Refused(Code.OVERLOADED, "busy"), PUT_DONE]
+            one.answer = lambda message: answers.pop(0)
+            assert (await client.put("key", b"value", timeout_s=10)).context == b"context"
+
+    with asyncio.Runner(loop_factory=Ahead) as runner:
+        runner.run(scenario())
+
+
 @pytest.mark.parametrize("is_abandoned", [False, True])
 def test_cancelled_close_still_closes_the_connections(is_abandoned: bool) -> None:
     """`close` waits for a put, or for its request if the put's caller has gone."""
