@@ -117,13 +117,10 @@ class NodeConnections:
         if record is None:
             return
         try:
-            connection = await connect(record.host, record.port, self._credentials)
+            connection = await connect(record.host, record.port, self._credentials, server_id=node)
         except WireError:
             return  # the caller reports the node as missing
-        if connection.welcome and connection.welcome.identity.server_id == node:
-            self._connections[node] = connection
-        else:  # another member has taken the node's address
-            connection.close()
+        self._connections[node] = connection
 
 
 def json_in(

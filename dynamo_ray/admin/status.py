@@ -16,13 +16,14 @@ from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.process import runtime
+from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
@@ -245,9 +246,7 @@ async def _ask(
 ) -> dict[str, Any] | None:
     began = runtime.monotonic()
     try:
-        connection = await connect(
-            record.host, record.port, credentials, options=Options(connect_s=REQUEST_S)
-        )
+        connection = await connect_to(record, credentials, Options(connect_s=REQUEST_S))
     except WireError as error:
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             return {"state": "down", "tls": {"problem": str(error)}}
@@ -260,6 +259,14 @@ async def _ask(
         return None if error.failure is Failure.LOST else silent_status(record)
     finally:
         connection.close()
+
+
+async def connect_to(
+    record: MemberRecord, credentials: Credentials, options: Options
+) -> Connection:
+    """Connect to a member. Fails if it is a node, and another member has taken its address."""
+    node = record.member if record.role == NODE_ROLE else None  # a coordinator's id is not stable
+    return await connect(record.host, record.port, credentials, options=options, server_id=node)
 
 
 def silent_status(record: MemberRecord) -> dict[str, Any]:

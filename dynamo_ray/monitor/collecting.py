@@ -12,7 +12,14 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.admin.status import REQUEST_S, is_listening, members_in, silent_status, status_from
+from dynamo_ray.admin.status import (
+    REQUEST_S,
+    connect_to,
+    is_listening,
+    members_in,
+    silent_status,
+    status_from,
+)
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.slots import Placement
@@ -20,7 +27,6 @@ from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIE
 from dynamo_ray.monitor.samples import Owners, Sample
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
-from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
 
@@ -80,7 +86,7 @@ class Collector:
         before, self._connections = self._connections, {}
         for record in records:
             member = before.get(record.name)
-            if member is None or member.address != (record.host, record.port):
+            if member is None or member.target != (record.member, record.host, record.port):
                 member = _MemberConnection(record, self._credentials, self._options)
             self._connections[record.name] = member
         for name, member in before.items():
@@ -103,7 +109,7 @@ class Collector:
 
 class _MemberConnection:
     def __init__(self, record: MemberRecord, credentials: Credentials, options: Options) -> None:
-        self.address = record.host, record.port
+        self.target = record.member, record.host, record.port
         self.connection: Connection | None = None
         self._record = record
         self._credentials = credentials
@@ -152,7 +158,7 @@ class _MemberConnection:
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
-            self.connection = await connect(*self.address, self._credentials, options=self._options)
+            self.connection = await connect_to(self._record, self._credentials, self._options)
         except WireError:
             is_late = loop.time() - began > 0.9 * REQUEST_S
             # Once its backlog is full, a hung process neither accepts nor refuses connections.

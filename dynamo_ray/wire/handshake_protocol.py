@@ -157,14 +157,23 @@ async def connect(
     handler: Handler = ignore,
     options: Options = DEFAULTS,
     patience_s: float = 0.0,
+    server_id: bytes | None = None,
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
     `handler` receives the member's requests. The timeout is `options.connect_s`. If `patience_s` is
     set, the handshake gets its own timeout of that length. Raises UnreachableError on a timeout,
-    and RefusedError if either side rejects the other.
+    or if the member's id is not `server_id`, and RefusedError if either side rejects the other.
     """
-    return await _Attempt((host, port), credentials, handler, options, patience_s).connection()
+    made = await _Attempt((host, port), credentials, handler, options, patience_s).connection()
+    if server_id is not None and made.welcome and made.welcome.identity.server_id != server_id:
+        made.abort("connected to a different member than expected")
+        raise UnreachableError(
+            f"cannot reach the expected member at {host}:{port}, because another member now"
+            " listens at that address; wait until the expected member has restarted and"
+            " announced its new address"
+        )
+    return made
 
 
 @dataclass

@@ -21,7 +21,6 @@ from dynamo_ray.wire.errors import (
     Failure,
     RefusalCode,
     RefusedError,
-    UnreachableError,
     WireError,
 )
 from dynamo_ray.wire.handshake_protocol import connect
@@ -180,8 +179,8 @@ class Peer(Channel):
                 handler=self._hooks.handler,
                 options=self._options,
                 patience_s=self._patience_s,
+                server_id=self._server_id,
             )
-            self._check(connection)
         except WireError as error:
             if isinstance(error, BusyError):  # allow more time, so the next try is not wasted too
                 self._patience_s = min(MAX_HANDSHAKE_S, 2 * self._patience_s)
@@ -191,20 +190,6 @@ class Peer(Channel):
         else:
             self._attempt, self.problem = None, None
             self._up(connection)
-
-    def _check(self, connection: Connection) -> None:
-        """Close `connection` and raise UnreachableError if its server has an unexpected id."""
-        welcome = connection.welcome
-        if self._server_id is None or welcome is None:
-            return
-        if welcome.identity.server_id != self._server_id:
-            connection.abort("connected to a different member than expected")
-            host, port = self.address
-            raise UnreachableError(
-                f"cannot reach the expected member at {host}:{port}, because another member now"
-                " listens at that address; wait until the expected member has restarted and"
-                " announced its new address"
-            )
 
     def _warn_of(self, error: WireError) -> None:
         is_repeat = str(error) == str(self.problem)

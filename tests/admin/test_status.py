@@ -7,13 +7,14 @@ import json
 import os
 import socket
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dynamo_ray.admin.scan import scan
-from dynamo_ray.admin.status import _node_status, is_listening, status
+from dynamo_ray.admin.status import _ask, _node_status, is_listening, status
 from dynamo_ray.cluster import by_address
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.ring import Member
@@ -244,3 +245,14 @@ def test_scan_includes_hinted_copies_and_refuses_partial_results(
 def test_live_key_count_of_an_older_node_is_estimated_from_its_stored_keys() -> None:
     node = _node_status(Member(bytes(8), "n1"), {"keys": 5, "exact": {"keys": 2}}, [])
     assert (node.live_keys, node.live_keys_estimated, node.exact["live_keys"]) == (5, True, 2)
+
+
+def test_node_at_the_address_of_a_dead_node_does_not_report_for_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            dead, alive = cluster.nodes["n1"].record, cluster.nodes["n2"].record
+            credentials = client_credentials(cluster.token)
+            assert await _ask(alive, credentials)
+            assert await _ask(replace(dead, port=alive.port), credentials) is None
+
+    run(scenario())

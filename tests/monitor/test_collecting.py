@@ -96,7 +96,7 @@ def test_node_with_closed_connection_is_reported_as_down(
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
-            monkeypatch.setattr(collecting, "connect", lambda *to, **given: asyncio.sleep(60))
+            monkeypatch.setattr(collecting, "connect_to", lambda *to, **given: asyncio.sleep(60))
             await cluster.kill_node("n2")
             assert (await collector.poll(0.3)).states["n2"] == "down"
 
