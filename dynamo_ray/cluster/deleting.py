@@ -22,7 +22,7 @@ from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.directory import StoredCluster, node_folders, read_stored
+from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
@@ -151,17 +151,8 @@ def _save_progress(stopped: StoredCluster, left: dict[str, list[str] | None]) ->
 
 def own_views(folder: Path, cluster_id: bytes) -> list[Any]:
     """Return the serialised membership view of each of this cluster's nodes in `folder`."""
-    own = (node for node in node_folders(folder) if _cluster_of(node) == cluster_id)
+    own = (node for node in node_folders(folder) if cluster_of(node) == cluster_id)
     return [(read_view(node) or View()).to_rows() for node in own]
-
-
-def _cluster_of(node: Path) -> bytes | None:
-    """Return the id of a node directory's cluster, or None if its identity cannot be read."""
-    disk, identity = RealDisk(node, create=False), None
-    with suppress(StorageError):
-        identity = identities.load(disk)
-    disk.close()
-    return None if identity is None else identity.cluster_id
 
 
 def check_free(folder: Path) -> None:
@@ -178,7 +169,7 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
     nodes = [
         node
         for node in node_folders(folder)
-        if (found := _cluster_of(node)) == cluster_id or (found is None and node.name in names)
+        if (found := cluster_of(node)) == cluster_id or (found is None and node.name in names)
     ]
     with _locked(nodes):
         for node in nodes:

@@ -10,7 +10,7 @@ import json
 import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
@@ -27,8 +27,11 @@ from dynamo_ray.core.membership.cluster_config import (
 )
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import Placement, placed
-from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.errors import DataDirectoryError, UnavailableError
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
+from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.identity import PATH as IDENTITY
 from dynamo_ray.storage.ownership import has_records, is_in_use
 from dynamo_ray.storage.views import PATH as VIEW
@@ -59,13 +62,28 @@ class StoredCluster:
         return sorted({member.machine for member in self.config.members} - {""})
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
-        return placed(self.config, reduce(merge_views, views, View()))
+        def view_on(machine: str) -> View:
+            try:
+                return view_from(do_on(machine, views_in, self.folder, self.config.cluster_id))
+            except UnavailableError:  # an older release there takes no cluster id
+                return view_from(do_on(machine, views_in, self.folder))
+
+        return placed(self.config, reduce(merge_views, map(view_on, machines), View()))
 
 
-def views_in(folder: Path) -> list[Any]:
-    paths = sorted(folder.glob(f"*/{VIEW}"))
-    return reduce(merge_views, (read_view(p.parent) or View() for p in paths), View()).to_rows()
+def views_in(folder: Path, cluster_id: bytes = b"") -> list[Any]:
+    """Return the merged view of the nodes in `folder`, without those of another cluster."""
+    nodes = [path.parent for path in sorted(folder.glob(f"*/{VIEW}"))]
+    own = (one for one in nodes if not cluster_id or cluster_of(one) in (None, cluster_id))
+    return reduce(merge_views, (read_view(one) or View() for one in own), View()).to_rows()
+
+
+def cluster_of(node: Path) -> bytes | None:
+    """Return the id of a node directory's cluster, or None if its identity cannot be read."""
+    with suppress(StorageError), closing(RealDisk(node, create=False)) as disk:
+        if identity := identities.load(disk):
+            return identity.cluster_id
+    return None
 
 
 def save_defaults(started: StoredCluster) -> None:
@@ -160,14 +178,16 @@ def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
 def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     """Remove the files of a new cluster that failed to start, so that it can be created again.
 
-    Does nothing if a node is running or has accepted a write. `do_on` runs a function remotely.
+    Does nothing if a node is running or has accepted a write, or if its directory belongs to
+    another cluster. `do_on` runs a function remotely.
     """
     if not created.is_new:
         return
     folders: dict[str, list[Path]] = {}
     for member in created.config.members:
         folders.setdefault(member.machine, []).append(created.folder / member.name)
-    if any(do_on(machine, are_kept, nodes) for machine, nodes in folders.items()):
+    cluster_id = created.config.cluster_id
+    if any(do_on(machine, are_kept, nodes, cluster_id) for machine, nodes in folders.items()):
         return
     for machine, nodes in folders.items():
         do_on(machine, remove, nodes)
@@ -181,7 +201,9 @@ def delete_record(folder: Path) -> None:
         (folder / name).unlink(missing_ok=True)
 
 
-def are_kept(nodes: Sequence[Path]) -> bool:
+def are_kept(nodes: Sequence[Path], cluster_id: bytes = b"") -> bool:
+    if cluster_id and any(cluster_of(n) != cluster_id for n in nodes if (n / IDENTITY).exists()):
+        return True
     return _are_in_use(nodes) or any(map(has_records, nodes))
 
 

@@ -15,6 +15,7 @@ import pytest
 
 from dynamo_ray.cluster import directory as founding
 from dynamo_ray.cluster.directory import (
+    do_here,
     encryption_in,
     is_running,
     keep_encryption,
@@ -33,10 +34,10 @@ from dynamo_ray.cluster.preparing import (
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.cluster_config import FORMAT, config_from
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError, DataDirectoryError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError, WrongTypeError
 from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record
@@ -44,6 +45,7 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.ownership import OpenOptions, has_records
 from dynamo_ray.storage.store import Store
+from dynamo_ray.storage.views import save_view
 
 
 def arguments(
@@ -377,8 +379,8 @@ def test_failed_cluster_creation_deletes_no_files_while_any_node_directory_is_in
     for name, node in zip(disks, ("n1", "n2", "n3"), strict=True):
         (disks[name] / node).mkdir(parents=True)
 
-    def do_on(machine: str, act: Any, places: list[Path]) -> Any:
-        return act([disks[machine] / place.name for place in places])
+    def do_on(machine: str, act: Any, places: list[Path], *args: Any) -> Any:
+        return act([disks[machine] / place.name for place in places], *args)
 
     keeper = RealDisk(disks["z"] / "n3")
     keeper.lock("LOCK")
@@ -502,6 +504,35 @@ def test_rollback_of_a_failed_start_keeps_a_cluster_that_stored_a_write(tmp_path
         assert has_records(tmp_path / "n1") is write, "a log without writes counts as empty"
     undo(founded)
     assert (tmp_path / CONFIG_FILE).exists() and (tmp_path / "n1").is_dir()
+
+
+def test_rollback_of_a_failed_start_keeps_the_node_directory_of_another_cluster(
+    tmp_path: Path,
+) -> None:
+    """Its log of ordinary keys is empty if that cluster stores only exact keys."""
+    founded = create_or_read(tmp_path, "carts", arguments())
+    identity_of(tmp_path, "n2", cluster_id=b"x" * 16)
+    undo(founded)
+    assert (tmp_path / "n2" / identities.PATH).exists()
+
+
+def test_start_ignores_the_view_in_a_node_directory_of_another_cluster(tmp_path: Path) -> None:
+    stored = create_or_read(tmp_path, "carts", arguments())
+    for name, cluster_id in (("n1", stored.config.cluster_id), ("n2", b"x" * 16)):
+        identity_of(tmp_path, name, cluster_id=cluster_id)
+        record = MemberRecord(bytes(14), 0, cluster_id[:8], NODE_ROLE, f"known-to-{name}", "h", 7)
+        save_view(RealDisk(tmp_path / name), View().with_records([record]))
+
+    def added(do_on: Any) -> set[str]:
+        return {one.name for one in stored.placement([""], do_on).view.nodes().values()}
+
+    def do_on_earlier_release(machine: str, act: Any, folder: Path, *more: Any) -> Any:
+        if more:
+            raise UnavailableError(1, 0, "a Ray task failed with TypeError")
+        return act(folder)
+
+    assert added(do_here) == {"known-to-n1"}
+    assert "known-to-n1" in added(do_on_earlier_release)
 
 
 def test_listen_address_of_another_machine_is_refused() -> None:
