@@ -67,6 +67,22 @@ def _inflated(file: BinaryIO) -> Iterator[bytes]:
             packed = stream.unused_data if stream.eof else stream.unconsumed_tail
 
 
+def _streams(new: Callable[[], Any], file: BinaryIO) -> Iterator[bytes]:
+    """Decompress concatenated bzip2 or xz streams, which zero bytes may separate."""
+    # BZ2File and LZMAFile would take padding or a damaged later stream for the end of the file.
+    packed = b""
+    while packed := packed or file.read(CHUNK_BYTES):
+        if packed := packed.lstrip(b"\0"):
+            stream = new()
+            yield stream.decompress(packed, CHUNK_BYTES)
+            while not stream.eof:
+                packed = file.read(CHUNK_BYTES) if stream.needs_input else b""
+                if stream.needs_input and not packed:
+                    raise EOFError(TRUNCATED)
+                yield stream.decompress(packed, CHUNK_BYTES)
+            packed = stream.unused_data
+
+
 def _hadoop_blocks(codec: str, size_of: Callable[[bytes], int], file: BinaryIO) -> Iterator[bytes]:
     """Decompress Hadoop's block format: an uncompressed size, then length-prefixed chunks."""
     import pyarrow as pa
@@ -134,8 +150,15 @@ def _only_member(file: BinaryIO) -> Any:
 
 COMPRESSIONS = (
     Compression((".gz", ".gzip"), rb"\x1f\x8b", lambda f: gzip.GzipFile(fileobj=f), "gzip -dc"),
-    Compression((".bz2",), rb"BZh[1-9](1AY&SY|\x17rE8P\x90)", bz2.BZ2File, "bzip2 -dc"),
-    Compression((".xz",), rb"\xfd7zXZ\0", lzma.LZMAFile, "xz -dc"),
+    Compression(
+        (".bz2",),
+        rb"BZh[1-9](1AY&SY|\x17rE8P\x90)",
+        lambda f: _Chunks(_streams(bz2.BZ2Decompressor, f)),
+        "bzip2 -dc",
+    ),
+    Compression(
+        (".xz",), rb"\xfd7zXZ\0", lambda f: _Chunks(_streams(lzma.LZMADecompressor, f)), "xz -dc"
+    ),
     Compression((".zst", ".zstd"), rb"\x28\xb5\x2f\xfd", partial(_with_arrow, "zstd"), "zstd -dc"),
     Compression((".lz4",), rb"\x04\x22\x4d\x18", partial(_with_arrow, "lz4"), "lz4 -dc"),
     Compression((".lz4",), b"", lambda f: _Chunks(_hadoop_blocks("lz4_raw", _lz4_size, f))),

@@ -79,6 +79,18 @@ def test_compressed_csv_in_a_folder_is_loaded_unless_it_is_truncated(
     assert "cannot be read" in why
 
 
+@pytest.mark.parametrize(("extension", "compress"), [("bz2", bz2.compress), ("xz", lzma.compress)])
+def test_no_concatenated_stream_is_silently_left_out(
+    tmp_path: Path, extension: str, compress: Callable[[bytes], bytes]
+) -> None:
+    name, first = f"0.csv.{extension}", compress(b"key,v\na,%b\n" % (b"x" * 200_000))
+    second = compress(b"b,y\n")
+    padded = first + bytes(100_000) + second + bytes(4)
+    assert loaded(written(tmp_path, {name: padded})).rows.keys() == {"a", "b"}
+    (why,) = loaded(written(tmp_path, {name: first + b"?" + second[1:]})).refused.values()
+    assert "cannot be read" in why
+
+
 def test_hadoop_file_truncated_inside_a_block_header_is_refused(tmp_path: Path) -> None:
     cut = hadoop("snappy", b"key\na\n") + hadoop("snappy", b"b\n")[:2]
     (why,) = loaded(written(tmp_path, {"0.csv.snappy": cut})).refused.values()
