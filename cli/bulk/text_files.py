@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import io
 import re
+import select
 import shutil
 import sys
 import tempfile
@@ -74,7 +75,10 @@ class _CountingReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         got = 0
-        while more := self._file.readinto1(memoryview(buffer)[got:]):
+        while (more := self._file.readinto1(memoryview(buffer)[got:])) != 0:
+            if more is None:  # another program has made the pipe non-blocking
+                select.select([self._file], [], [])
+                continue
             got += more
             # The first read must return enough bytes to detect the compression format.
             if self.count + got >= MAGIC_BYTES:

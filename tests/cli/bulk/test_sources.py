@@ -142,6 +142,24 @@ def test_endless_input_without_any_row_is_refused(
         read(Path("-"), name=form)
 
 
+def test_pause_in_a_non_blocking_pipe_is_not_taken_for_its_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    os.write(writing, b"key,v\na,1\nb,2")
+
+    class Pausing(io.FileIO):
+        def readinto(self, buffer: Any) -> Any:
+            if (count := super().readinto(buffer)) is None:
+                os.write(writing, b"34\nc,5\n")
+                os.close(writing)
+            return count
+
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BufferedReader(Pausing(reading))))
+    assert read(Path("-"), value="v", name="csv") == ({b"a": b"1", b"b": b"234", b"c": b"5"}, {})
+
+
 # ---- key prefix
 
 
