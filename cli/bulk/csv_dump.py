@@ -41,6 +41,5 @@ def _cells(name: str, data: bytes) -> dict[str, str]:
 
 
 def dump_row(cells: dict[str, str]) -> dict[str, Any]:
-    """Convert a row of a CSV dump to the dict that the same row of an NDJSON dump would give."""
-    row: dict[str, Any] = {n: cell for n, cell in cells.items() if not cells.get(f"{n}_base64")}
-    return row | {"sibling": cells.get("sibling", "") not in ("", "0")}
+    """Return a row of a CSV dump, with its `sibling` cell as a truth value."""
+    return cells | {"sibling": cells.get("sibling", "") not in ("", "0")}

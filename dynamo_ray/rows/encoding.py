@@ -142,6 +142,8 @@ class RowEncoder:
 
     def cell(self, row: dict[str, Any], column: str, is_key: bool = False) -> bytes:
         found = row[column] if column in row else lookup(row, column)
+        if found == "" and row.get(f"{column}_base64"):  # CSV has no other way to omit a value
+            found = None
         if isinstance(found, str | JsonText):
             text = found if isinstance(found, str) else found.text
         elif isinstance(other := self._non_text_cell(row, column, found, is_key), bytes):

@@ -324,6 +324,12 @@ def test_overlong_lines_are_refused_and_others_are_loaded(tmp_path: Path) -> Non
     assert list(items) == [b"a", b"b"] and len(refused) == 2
 
 
+def test_base64_column_is_used_if_the_plain_cell_beside_it_is_empty(tmp_path: Path) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("key,key_base64,value,value_base64\n,/w==,,/g==\na,,x,\nb,,,\n")
+    assert read(file, "key", "value") == ({b"\xff": b"\xfe", b"a": b"x", b"b": b""}, {})
+
+
 def test_base64_fields_are_decoded(tmp_path: Path) -> None:
     coded = base64.b64encode(b"\xff").decode()
     file = ndjson(tmp_path, json.dumps({"key_base64": coded, "value_base64": coded}))
