@@ -58,13 +58,14 @@ VIEWS = 16  # how many nodes a restarted coordinator asks; gossip supplies the r
 CLOSE_S = 30.0
 
 
-def current_view(cluster: str) -> View:
+def current_view(cluster: str, me: str = "") -> View:
     """Query a cluster's nodes through Ray, and return the merged view of those that answer in time.
 
-    A restarted coordinator needs this, because the view in its constructor arguments may be stale.
+    A member that restarts without a saved view needs this, because the view in its constructor
+    arguments may be stale. A node passes its name as `me`, so that it does not wait for itself.
     """
     with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
-        names = fleet.member_names(cluster, fleet.NODE)
+        names = [name for name in fleet.member_names(cluster, fleet.NODE) if name != me]
         asked = random.sample(names, min(len(names), VIEWS))
         calls = {one: fleet.find(cluster, fleet.NODE, one).introduce.remote() for one in asked}
         return fleet.merged(View(), replies(calls, ANSWER_S).values())
@@ -256,16 +257,22 @@ class NodeActor(MemberActor):
 
     async def _open(self) -> Member:
         from dynamo_ray.storage.ownership import LOCK
+        from dynamo_ray.storage.views import read_view
 
         if spread_dir := self.founding.get("spread_dir"):
             disk_names.check(Path(spread_dir), self.member.machine)
+        view = self._view()
+        # The node's new record overrides its last one, so it must first know its last weight.
+        if _was_restarted() and read_view(Path(self.data_dir)) is None:
+            known = await asyncio.to_thread(current_view, self.config.name, self.name)
+            view = merge_views(view, known)
         server = await self._open_node(
             self.config,
             self.secrets,
             self.member,
             self.data_dir,
             self.host,
-            self._view(),
+            view,
             self._is_first_start(),
             self.recovering,
         )

@@ -12,8 +12,13 @@ from unittest.mock import Mock
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import rejoining
+from dynamo_ray.actors import fleet, members, rejoining
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.views import save_view
 
 
 @pytest.mark.ray
@@ -40,6 +45,54 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
                 break
             assert time.monotonic() < deadline, node
             time.sleep(0.2)
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty(
+    monkeypatch, tmp_path: Path, has_disk: bool
+) -> None:
+    nodes = Member(b"1" * 8, "n1"), Member(b"2" * 8, "n2")
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), nodes)
+    record = MemberRecord(bytes(14), 1, nodes[0].node, NODE_ROLE, "n1", "127.0.0.1", 7, weight=0)
+    drained, asked = View().with_records([record]), []
+
+    def find(cluster, role, name):
+        asked.append(name)
+        return Mock(**{"introduce.remote.return_value": {"view": drained.to_rows()}})
+
+    async def open_node(config, secrets, member, data_dir, host, view, *more):
+        raise OSError([one.weight for one in view.nodes().values()])
+
+    if has_disk:
+        save_view(RealDisk(tmp_path), drained)
+    monkeypatch.setattr("dynamo_ray.server.node.server.open_node", open_node)
+    monkeypatch.setattr(members, "_was_restarted", lambda: True)
+    monkeypatch.setattr(members, "replies", lambda calls, timeout_s: calls)
+    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: ["n1", "n2"])
+    monkeypatch.setattr(fleet, "find", find)
+    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).founding(), "first_start": True}
+    actor = members.NodeActor(founding, fleet.row_of(nodes[0]), str(tmp_path), "127.0.0.1")
+    problem = actor.describe(30)["problem"]
+    actor.hosted.close()
+    assert (asked, problem) == (([], "OSError: []") if has_disk else (["n2"], "OSError: [0.0]"))
+
+
+@pytest.mark.ray
+def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Path) -> None:
+    with dynamo_ray.start(
+        "drained", nodes=2, n=1, partitions=8, coordinators=1, data_dir=tmp_path / "data"
+    ) as cluster:
+        cluster.drain_node("n1")
+        before = fleet.survey("drained")[1]["n1"]["pid"]
+        os.kill(before, signal.SIGSTOP)
+        shutil.rmtree(tmp_path / "data" / "n1")
+        os.kill(before, signal.SIGKILL)
+
+        deadline = time.monotonic() + 90
+        while (node := fleet.describe(fleet.members("drained"), 5)["n1"])["state"] != "up":
+            assert time.monotonic() < deadline, node
+            time.sleep(0.2)
+        assert (node["weight"], node["owned"]) == (0, 0)
 
 
 def knowing(*nodes):
