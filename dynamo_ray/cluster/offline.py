@@ -306,7 +306,8 @@ def _config_in(folder: Path) -> ClusterConfig | None:
 
 
 def _node_dir(folder: Path, config: ClusterConfig | None) -> NodeDir:
-    members = config.members if config is not None else ()
+    left = (read_view(folder) or View()).removals  # a later node may have the name of one that left
+    members = [one for one in config.members if one.node not in left] if config is not None else []
     member = next((one for one in members if one.name == folder.absolute().name), None)
     return NodeDir(folder, config if member is not None else None, member)
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.cluster import directory as founding
+from dynamo_ray.cluster import offline
 from dynamo_ray.cluster.directory import (
     do_here,
     encryption_in,
@@ -461,6 +462,18 @@ def test_node_directory_of_other_cluster_or_node_is_refused(
     identity_of(tmp_path, "n2", **change)
     with pytest.raises(DataDirectoryError, match="directory of its own"):
         check_start(tmp_path, "carts", arguments())
+
+
+def test_new_node_with_the_name_of_a_removed_first_node_can_start_and_be_verified(
+    tmp_path: Path,
+) -> None:
+    identity_of(tmp_path, "n1")
+    removed = read_stored(tmp_path).config.member("n2").node
+    identity_of(tmp_path, "n2", node_id=b"y" * 8)
+    save_view(RealDisk(tmp_path / "n2"), View(removals={removed: b""}))
+    assert check_start(tmp_path, "carts", arguments()) is not None
+    (place,) = offline.node_dirs(tmp_path / "n2")
+    assert not offline.verify(place).refused
 
 
 def test_cluster_can_be_created_with_new_settings_after_its_first_creation_is_undone(
