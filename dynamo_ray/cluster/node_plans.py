@@ -204,6 +204,8 @@ def name_for(node: str | None, placement: Placement, left: Collection[str]) -> s
         numbers = [int(name[1:]) for name in names if name[:1] == "n" and name[1:].isdecimal()]
         return f"n{max(numbers, default=0) + 1}"
     check_name(node)
+    if node[0] == "c" and node[1:].isdecimal():
+        raise BadRequestError(f"the name {node!r} is reserved for coordinators; choose another")
     if node in left and node not in present:
         raise BadRequestError(
             f"a data directory for node {node!r} exists already, perhaps from a removed node; move"

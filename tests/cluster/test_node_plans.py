@@ -56,6 +56,13 @@ def test_invalid_node_name_is_refused(name: str) -> None:
         name_for(name, PLACEMENT, [])
 
 
+@pytest.mark.parametrize("name", ["c0", "c1", "c12"])
+def test_node_cannot_get_the_name_of_a_coordinator(name: str) -> None:
+    """Rolling restarts know members by name, and would skip one of the two."""
+    with pytest.raises(BadRequestError, match="reserved for coordinators"):
+        name_for(name, PLACEMENT, [])
+
+
 @pytest.mark.parametrize("weight", [-1.0, float("nan"), float("inf")])
 def test_invalid_weight_is_refused(weight: float) -> None:
     with pytest.raises(BadRequestError, match="a weight must be"):
