@@ -74,12 +74,12 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     """Request the transfers that would balance the ring of the cluster `name`; return how many.
 
-    Does nothing and returns 0 while other transfers run. Unless `forced` is set, raises
-    UnsafeChangeError if a partition that would move has fewer than W live copies.
+    While other transfers run, requests none and returns their number. Unless `forced` is set,
+    raises UnsafeChangeError if a partition that would move has fewer than W live copies.
     """
     placement, _, described = observe(name)
     if placement.under_way:
-        return 0
+        return len(placement.under_way)
     plan = _checked(node_plans.balance_planner(known), placement, described, forced)
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.

@@ -11,7 +11,7 @@ from dynamo_ray.actors import fleet, pool
 from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
@@ -57,7 +57,29 @@ def test_ring_commit_requests_the_transfers_that_balance_the_ring(
         slot: transfer_request.target for slot, transfer_request in after.under_way.items()
     } == due.targets
     mock_observation(monkeypatch, after)
-    assert commit("carts") == 0, "no new moves are planned while transfers are running"
+    assert commit("carts") == len(due.moves)
+    assert len(sent_views) == 1, "no new moves are planned while transfers are running"
+
+
+def test_node_change_waits_for_transfers_that_another_command_has_just_requested(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    before = unbalanced()
+    moves = plan_rebalance(before.ring).targets
+    moving = before.learn(before.with_transfer_requests(moves.items(), b"stamp"))
+    done = moving.learn(View(slots={slot: Slot(1, node) for slot, node in moves.items()}))
+    states = {member.name: {"state": "up"} for member in before.ring.members}
+    coming = [before, moving, moving, done]
+
+    def observe(name: str) -> Any:
+        now = coming.pop(0) if coming else done
+        return now, Transfers(len(now.under_way), 0, 0, {}), states
+
+    monkeypatch.setattr(changing, "observe", observe)
+    monkeypatch.setattr(changing, "POLL_S", 0)
+    monkeypatch.setattr(fleet, "publish", lambda *given: None)
+    changing.settle("carts", 60)
+    assert not coming
 
 
 def test_node_replacement_publishes_view_to_members(
