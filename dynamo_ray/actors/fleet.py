@@ -340,17 +340,23 @@ def check_release(machine: str, view: View) -> None:
 
 
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
-    """Start a new node in a running cluster and wait until it is up. Stop it if startup fails."""
+    """Start a new node in a running cluster and wait until it is up.
+
+    If that fails or is interrupted, the node is stopped, unless it has already joined the ring.
+    """
     place, _ = survey(cluster)
-    view = placed(place.config, place.view).learn(view).view
     hosts = [record.host for record in place.view.nodes().values()]
+    place = replace(place, view=placed(place.config, place.view).learn(view).view)
     host = "" if member.machine else max(sorted(set(hosts)), key=hosts.count)
     # Not `is_new`: the node cannot yet prove that it holds the data of its slots.
-    handle = create_node(replace(place, view=view), member, data_dir, host)
+    handle = create_node(place, member, data_dir, host)
     try:
         wait_until_up({member.name: handle})
     except BaseException:
-        stop([handle])
+        stop([handle])  # first, so that it cannot join after the check
+        if member.node in survey(cluster)[0].view.nodes():
+            remove(cluster, NODE, [member.name])
+            create_node(place, member, data_dir, host)
         raise
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -80,6 +81,26 @@ def test_node_change_waits_for_transfers_that_another_command_has_just_requested
     monkeypatch.setattr(fleet, "publish", lambda *given: None)
     changing.settle("carts", 60)
     assert not coming
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_interrupted_start_of_a_new_node_leaves_it_running_only_if_it_has_joined(
+    monkeypatch: pytest.MonkeyPatch, has_joined: bool
+) -> None:
+    """Transfers to a member without an actor would never finish."""
+    before, running = View(), set()
+    record = MemberRecord(b"i" * 16, 1, MEMBERS[0].node, NODE_ROLE, "n1", "127.0.0.1", 7301)
+    views = [before.with_records([record]), unbalanced().view if has_joined else before]
+    monkeypatch.setattr(
+        fleet, "survey", lambda name: (fleet.ClusterInfo(CONFIG, views.pop(0), []), {})
+    )
+    monkeypatch.setattr(fleet, "create_node", lambda info, member, *_: running.add(member.name))
+    monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(fleet, "stop", lambda handles: running.clear())
+    monkeypatch.setattr(fleet, "remove", lambda *given: running.clear())
+    with pytest.raises(KeyboardInterrupt):
+        fleet.join("carts", Member(b"\x06" * 8, "n6"), "", View())
+    assert running == ({"n6"} if has_joined else set())
 
 
 def test_node_replacement_publishes_view_to_members(
