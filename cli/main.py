@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import sys
 
@@ -16,7 +15,7 @@ with silent_interrupt():
 
     import typer
 
-    from . import render, version
+    from . import render, streams, version
     from .add_ons import redis_port
     from .bulk import dump, load
     from .cluster import delete_cluster, list_clusters, restart, settings, start, stop, upgrade
@@ -102,7 +101,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         args = list(sys.argv[1:] if arguments is None else arguments)
         render.owes_json = "--json" in takewhile(lambda word: word != "--", args)
-        _prepare_streams()
+        streams.prepare()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
         from dynamo_ray.ray_compat.ray_options import keep_quiet
@@ -118,24 +117,6 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
     except BaseException as error:
         _exit(_report_error(error))
     _exit(Exit.OK)
-
-
-def _prepare_streams() -> None:
-    # If the shell closed a stream (`>&-`), a socket could otherwise reuse its file descriptor.
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
-        if getattr(sys, name) is None:
-            # Even stdin is opened write-only, so that reading it fails instead of returning EOF.
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            if devnull != number:
-                os.dup2(devnull, number)
-                os.close(devnull)
-            setattr(sys, name, os.fdopen(number, "w" if number else "r", closefd=False))
-    out = sys.stdout
-    if isinstance(out, io.TextIOWrapper):
-        if out.isatty() and out.encoding.lower() not in ("ascii", "us-ascii", "ansi_x3.4-1968"):
-            out.reconfigure(errors="backslashreplace")
-        else:
-            out.reconfigure(encoding="utf-8", errors="surrogateescape")
 
 
 def _report_error(error: BaseException) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import os
 import sys
 import time
@@ -121,10 +120,7 @@ async def dump(
 def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
     """Yield a dump writer for `path`'s file type. If `path` is None, it prints NDJSON."""
     if path is None:
-        out = sys.stdout.buffer
-        if isinstance(out, io.RawIOBase):  # with PYTHONUNBUFFERED; it may write only part of a row
-            out = os.fdopen(out.fileno(), "wb", closefd=False)
-        yield NdJsonSink(out, exact)
+        yield NdJsonSink(sys.stdout.buffer, exact)
         return
     # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
     temporary = path.with_name(f".{path.name}.{os.getpid()}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import io
 import re
-import select
 import shutil
 import sys
 import tempfile
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from ..exits import CommandError, Exit, UsageError
+from ..streams import read_into
 from .compression import DECOMPRESSION_ERRORS, MAGIC_BYTES, compression_of
 from .items import SET_ENCODING, SizeLimits
 
@@ -75,10 +75,7 @@ class _CountingReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         got = 0
-        while (more := self._file.readinto1(memoryview(buffer)[got:])) != 0:
-            if more is None:  # another program has made the pipe non-blocking
-                select.select([self._file], [], [])
-                continue
+        while more := read_into(self._file, memoryview(buffer)[got:]):
             got += more
             # The first read must return enough bytes to detect the compression format.
             if self.count + got >= MAGIC_BYTES:

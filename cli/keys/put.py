@@ -26,6 +26,7 @@ from ..options import (
     key_bytes,
     option,
 )
+from ..streams import read_into
 from . import exact as exactly
 from .list_keys import key_space
 from .trace import Output, Traces
@@ -156,7 +157,10 @@ def _first_bytes(path: Path | None, count: int) -> bytes:
     stdin = sys.stdin
     try:
         if path is None:
-            return stdin.buffer.read(count)
+            buffer, got = memoryview(bytearray(count)), 0
+            while got < count and (more := read_into(stdin.buffer, buffer[got:])):
+                got += more
+            return bytes(buffer[:got])
         with path.open("rb") as file:
             return file.read(count)
     except OSError as error:

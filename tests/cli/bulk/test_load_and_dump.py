@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import io
 import json
 import os
 import signal
@@ -11,11 +10,9 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from cli.bulk.dump import _sink_for
 from cli.bulk.load import stopped_meanwhile
 from dynamo_ray.client import bulk_write as pouring
 from dynamo_ray.cluster.by_address import client_at
@@ -184,22 +181,6 @@ def test_incomplete_dump_fails_and_leaves_no_file(
         fragile.run(fragile.cluster.kill_node(node))
     assert dr("dump", str(tmp_path / "dump.ndjson")).code == 4
     assert not list(tmp_path.glob("*dump*"))
-
-
-def test_dump_to_an_unbuffered_stdout_survives_short_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class Interrupted(io.FileIO):
-        def write(self, data: Any) -> int:
-            return super().write(data[:50])
-
-    row = {"key": "k", "value": "v" * 100}
-    with io.TextIOWrapper(Interrupted(tmp_path / "out", "w")) as out, monkeypatch.context() as one:
-        one.setattr("sys.stdout", out)
-        with _sink_for(None, exact=False) as sink:
-            sink.write([{name: text.encode() for name, text in row.items()}])
-            sink.close()
-    assert json.loads((tmp_path / "out").read_text().splitlines()[-1]) == row
 
 
 def test_load_reads_stdin_and_dump_writes_stdout(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -53,3 +54,20 @@ def test_value_exactly_at_size_limit_is_accepted(monkeypatch: pytest.MonkeyPatch
 def test_error_for_an_oversized_file_names_the_setting_to_raise(dr, carts, tmp_path) -> None:
     (tmp_path / "photo").write_bytes(bytes(5_000_000))
     assert "limits.value_bytes=5MiB" in dr("put", "photo", "-f", str(tmp_path / "photo")).err
+
+
+def test_pause_in_a_non_blocking_pipe_does_not_cut_the_value_short(monkeypatch) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    os.write(writing, b"first ")
+
+    class Pausing(io.FileIO):
+        def readinto(self, buffer: Any) -> Any:
+            if (count := super().readinto(buffer)) is None:
+                os.write(writing, b"second")
+                os.close(writing)
+            return count
+
+    with io.TextIOWrapper(io.BufferedReader(Pausing(reading))) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert asyncio.run(read_value("-", None, CLIENT)) == b"first second"
