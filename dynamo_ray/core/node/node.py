@@ -399,7 +399,7 @@ class Node:
             effects += self.source.on_tick(now_ms, unreachable, self._is_quiet)
             effects += self.target.on_tick(now_ms)
         else:
-            self.source.abort_all()  # no transfer may block writes until the disk recovers
+            self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
         if self.exact is not None:
             effects += self.exact.on_tick(now_ms, wall_ms, unreachable)
         if self._watches is not None:

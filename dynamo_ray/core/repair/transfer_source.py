@@ -109,7 +109,7 @@ class SlotTransfer:
 
         Too slow means that writes to the partition have been blocked for over `MAX_CLOSED_MS`.
         """
-        if self.step in COMMITTED_STEPS:  # a committed transfer is never aborted
+        if self.step in COMMITTED_STEPS:  # a committed transfer never times out
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > MAX_CLOSED_MS
         return is_late or self.request.target in unreachable
@@ -288,11 +288,11 @@ class TransferSource:
 
     def begin_votes(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
-        self.abort_all()
+        self.abort(only_closed=False)
 
-    def abort_all(self) -> None:
+    def abort(self, only_closed: bool) -> None:
         for transfer in list(self._transfers.values()):
-            if transfer.step is not Step.PUBLISHING:
+            if transfer.step is not Step.PUBLISHING and (transfer.is_closed or not only_closed):
                 self._end_transfer(transfer)
         self._update_closed()
 

@@ -521,6 +521,18 @@ def test_transfer_delivers_the_last_write_of_a_key_that_always_has_an_unlogged_c
     assert at.owners() == {B} and at.held(B)[b"k0000"] == last != value_of(0)
 
 
+def test_source_whose_log_fails_resumes_a_transfer_that_blocked_no_writes() -> None:
+    at = world(5)
+    at.nodes[A].source._limiter._bytes = -(10**12)  # keeps the transfer from copying
+    at.run(1)
+    at.fail_append(A)
+    at.run(3)
+    at.nodes[A].on_incarnation(incarnation(99))
+    at.nodes[A].source._limiter._bytes = 0
+    at.run(20)
+    assert at.owners() == {B} and at.kinds.count("Offer") == 1
+
+
 def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -> None:
     at = written_late(world(0))
     assert at.nodes[A].source.closed
