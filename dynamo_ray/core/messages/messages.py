@@ -45,6 +45,7 @@ ALWAYS_REFUSED = frozenset({Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 # All refusals for which that holds. After OTHER_EPOCH, the sender first needs a newer view.
 TRANSIENT = BUSY | {Code.NOT_READY, Code.OTHER_EPOCH}
+NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 
 
 @value

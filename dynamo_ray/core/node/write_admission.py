@@ -18,20 +18,28 @@ from collections.abc import Sequence
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.exact import Operate
-from dynamo_ray.core.messages.messages import COLUMNS, Code, Merge, Mint, Minted, Refused, with_rows
+from dynamo_ray.core.messages.messages import (
+    COLUMNS,
+    NO_SPACE_CODES,
+    Code,
+    Merge,
+    Mint,
+    Minted,
+    Refused,
+    with_rows,
+)
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.node.memory import MemoryUsage
 from dynamo_ray.core.node.space import DiskMonitor
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import KIND_AT, PAYLOAD_AT, Kind, decode, is_simple
+from dynamo_ray.core.versions.version import PAYLOAD_AT, has_value
 
 READ_ONLY = Refused(Code.READ_ONLY, "the node cannot write to its log now; try another node")
 COMPACTING = Refused(
     Code.OVERLOADED, "the node is low on disk space until it has compacted its log; try again later"
 )
-NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 PAUSE_MS = 1000
 # Check the free space again after logging this fraction of it, but at least MIN_RECHECK_BYTES.
 RECHECK_DIVISOR = 4
@@ -91,7 +99,7 @@ class WriteAdmission:
         rows = zip(message.keys, message.partitions, message.states, strict=True)
         for key, partition, state in rows:
             held = self._replica.maps[partition].get(key, b"")
-            if (is_low or len(state) > len(held)) and held != state and _has_value(state):
+            if (is_low or len(state) > len(held)) and held != state and has_value(state):
                 return self._refusal()
         return None
 
@@ -129,12 +137,6 @@ class WriteAdmission:
             if value is None or (context != CONCURRENT and len(value) <= room):
                 rows.append(row)
         return rows
-
-
-def _has_value(state: bytes) -> bool:
-    if is_simple(state):
-        return state[KIND_AT] == Kind.VALUE and len(state) > PAYLOAD_AT
-    return any(version.kind == Kind.VALUE for version in decode(state).versions)
 
 
 def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Effect:

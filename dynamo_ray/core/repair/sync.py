@@ -18,7 +18,15 @@ from typing import Any, Protocol
 
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.effects import Effect, Send
-from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
+from dynamo_ray.core.messages.messages import (
+    NO_SPACE_CODES,
+    Code,
+    Fetch,
+    Fetched,
+    Merge,
+    Merged,
+    Refused,
+)
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
@@ -33,7 +41,7 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.versions.version import HASH_BYTES, digest
+from dynamo_ray.core.versions.version import HASH_BYTES, digest, has_value
 
 
 @dataclass(slots=True)
@@ -113,11 +121,14 @@ class AntiEntropy:
         current = self._current
         if current is None or request is None:
             return []
-        if _is_still_hashing(request, reply) and (self._push_only or current.waits < MAX_WAITS):
+        may_wait = self._push_only or current.task.demanded or current.waits < MAX_WAITS
+        if _is_still_hashing(request, reply) and may_wait:
             current.waits += 1
             return []
         if isinstance(request, Fetch) and isinstance(reply, Fetched):
             return self._on_fetched(current, request, reply)
+        if isinstance(request, Merge) and _is_full(reply) and not self._push_only:
+            return self._on_full(current, request)
         if not self._on_reply(current, request, reply):
             self._finish(current, False)
             return []  # continue at the next tick, so that requests cannot loop
@@ -212,12 +223,19 @@ class AntiEntropy:
             return self._on_subtree_digests(current, reply)
         if isinstance(request, Enumerate) and isinstance(reply, Enumerated):
             return self._on_page(current, reply)
-        if isinstance(request, Merge) and isinstance(reply, Refused) and not self._push_only:
-            # A full node may still have keys that the other lacks, so only one direction stops.
-            (current.pull if self._is_local else current.push).clear()
-            current.is_complete = False
-            return True
         return isinstance(request, Merge) and isinstance(reply, Merged)
+
+    def _on_full(self, current: Comparison, refused: Merge) -> list[Effect]:
+        """Go on after a node has refused keys. It still gives keys, and may take tombstones."""
+        current.is_complete = False
+        rows = zip(refused.keys, refused.states, strict=True)
+        deleted = {key: state for key, state in rows if not has_value(state)}
+        if len(deleted) == len(refused.keys):
+            (current.pull if self._is_local else current.push).clear()
+        elif deleted:
+            merge = Merge([*deleted], refused.partitions[: len(deleted)], [*deleted.values()])
+            return self._send(self._replica.node if self._is_local else current.task.node, merge)
+        return self.advance()
 
     def _on_compared(self, current: Comparison, reply: Compared) -> bool:
         if len(reply.branches) not in (0, WIDTH):
@@ -286,6 +304,10 @@ class AntiEntropy:
     def _spend(self, count: int) -> None:
         self._limiter.spend(count)
         self.bytes_moved += count
+
+
+def _is_full(reply: PeerResult) -> bool:
+    return isinstance(reply, Refused) and reply.code in NO_SPACE_CODES
 
 
 def _is_still_hashing(request: NodeRequest, reply: PeerResult) -> bool:

@@ -250,6 +250,15 @@ def is_expired(version: Version, now_ms: int) -> bool:
     return 0 < version.expiry_ms <= now_ms
 
 
+def has_value(state: bytes) -> bool:
+    """Return whether a state, which may be malformed, is more than tombstones and hashes."""
+    if not is_canonical(state):
+        return True
+    if is_simple(state):
+        return state[KIND_AT] == Kind.VALUE and len(state) > PAYLOAD_AT
+    return any(version.kind == Kind.VALUE for version in decode(state).versions)
+
+
 def never_expires(state: bytes) -> bool:
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 

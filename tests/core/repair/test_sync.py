@@ -304,6 +304,25 @@ def test_node_whose_log_has_failed_still_answers_merkle_comparisons() -> None:
     assert world.held(A) == {b"k": OLD}
 
 
+@pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
+def test_node_at_its_hard_limit_still_takes_tombstones(full: bytes) -> None:
+    deleted = state(version(dot("a", 2), None), also_seen=[dot("a", 1)])
+    held = {b"k": OLD}, {b"k": deleted, b"new": OTHER}
+    world = pair(*(held if full == A else held[::-1]))
+    world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    world.tick(A)
+    assert world.held(full) == {b"k": deleted}
+
+
+def test_repair_on_demand_waits_for_a_peer_that_hashes_for_long() -> None:
+    world = pair({b"k": OLD}, {b"other": OLD})
+    world.nodes[B].replica.forest._effort = 0
+    world.nodes[A].rounds.on_demand([0], NOBODY)
+    for _ in range(syncs.MAX_WAITS + 10):
+        world.tick(A, 100)
+    assert world.nodes[A].repair_status()["failed"] == 0
+
+
 def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers() -> None:
     settings = Settings(partitions=1, times=Times(repair_s=10.0))
     world = World(RING, {A: {b"k": OLD}, B: {b"k": OLD}, C: {}}, settings)
