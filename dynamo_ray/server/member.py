@@ -81,7 +81,8 @@ class Member:
         self.placement = placed(config, view)
         self.me = me
         self.record: MemberRecord | None = None
-        self._is_joining = False  # from `join` until a node has answered a gossip exchange
+        # The nodes that have answered this member's gossip since `join`; None once most have.
+        self._answered: set[bytes] | None = None
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
@@ -214,7 +215,7 @@ class Member:
 
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
-        self._is_joining = True
+        self._answered = set()
         self._set_record(record)
         self._follow_view(ring_changed=True)
         self._spread()
@@ -252,7 +253,7 @@ class Member:
     def learn(self, view: View) -> None:
         before = self.placement
         self.placement = before.learn(view)
-        if self._is_joining and self.record is not None:  # later, a greater record is a successor's
+        if self._answered is not None and self.record:  # later, a greater record is a successor's
             self._set_record(self.record)
         self._follow_change(before)
 
@@ -390,7 +391,10 @@ class Member:
         self._gossip.exchange(node)
 
     def _on_exchanged(self, node: bytes, view: View | None) -> None:
-        self._is_joining &= view is None
+        if self._answered is not None and view is not None:
+            self._answered.add(node)
+            if 2 * len(self._answered) > len(self.ring.members):
+                self._answered = None
         self.on_gossip_done(node, view)
 
     def _spread(self, widely: bool = False) -> None:

@@ -74,3 +74,29 @@ def test_coordinator_that_still_runs_leaves_its_name_to_its_successor(tmp_path: 
             assert old.record == record and old.view.coordinators() == [new.record]
 
     run(scenario())
+
+
+def test_old_records_are_overridden_although_the_first_node_to_answer_lacks_them(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            await asyncio.sleep(4)
+            await cluster.kill_coordinator("c1")
+            for name in ("n1", "n2", "n3"):
+                await cluster.kill_node(name)
+            shutil.rmtree(tmp_path / "n1")
+            set_clock_back()
+            node = await cluster.start_node("n1", first_start=False)
+            server = await open_coordinator(
+                cluster.config, cluster.secrets, "c1", HOST, cluster.view()
+            )
+            cluster.coordinators["c1"] = server
+            await asyncio.sleep(2)
+            for name in ("n2", "n3"):
+                await cluster.start_node(name, first_start=False)
+            node.learn(cluster.nodes["n2"].view)  # as when Ray introduces the members
+            await published(cluster, server)
+            await published(cluster, node)
+
+    run(scenario())
