@@ -75,7 +75,8 @@ async def create(
         render.log(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
     if result.exact_lost:
         lost = f"{len(result.exact_lost):,} partitions"
-        render.log(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
+        why = "most of their owners lost them or are down"
+        render.log(f"without the exact keys of {lost}: {why}", "yellow")
 
 
 def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = JSON) -> None:

@@ -120,7 +120,7 @@ class _BackupWriter:
     def __init__(
         self, reader: Reader, values: Values | None, new: BackupWriter, on_progress: OnProgress
     ) -> None:
-        self.lost: set[int] = set()  # partitions whose exact keys are permanently lost
+        self.lost: set[int] = set()  # partitions whose exact keys are lost or out of reach
         self._reader, self._values = reader, values
         self._new, self._on_progress = new, on_progress
         self._total = reader.config.settings.partitions
@@ -151,10 +151,12 @@ class _BackupWriter:
                 try:
                     await self._write(self._new.write_exact, partition, rows)
                 except UnavailableError:
-                    # Nothing is missing if enough nodes report that they have no exact keys.
-                    reader = self._reader
-                    if await reader.exact_keys() or len(reader.missing) >= reader.config.settings.w:
+                    reader, settings = self._reader, self._reader.config.settings
+                    if await reader.exact_keys() or len(reader.missing) >= settings.w:
                         raise
+                    # The nodes that answered have no exact keys, but a majority may have some.
+                    if len(reader.missing) > settings.n // 2:
+                        self.lost.add(partition)
             self._done += 1
             self._on_progress(self._done, self._total, self._keys, self._bytes)
 

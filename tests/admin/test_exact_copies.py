@@ -209,7 +209,9 @@ def test_backup_does_not_take_silent_nodes_for_nodes_without_linearizable_keys(
     run(scenario())
 
 
-def test_backup_needs_no_majority_if_there_are_no_linearizable_keys(tmp_path: Path) -> None:
+def test_backup_without_a_majority_records_that_it_may_lack_exact_keys(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         settings = Settings(partitions=4, w=3)
         async with Loopback(tmp_path / "a", nodes=3, settings=settings) as cluster:
@@ -218,7 +220,11 @@ def test_backup_needs_no_majority_if_there_are_no_linearizable_keys(tmp_path: Pa
             for name in ("n1", "n2"):
                 await cluster.kill_node(name)
             _, backup = opened(str(await back_up(cluster, client, tmp_path / "backups")))
-            assert (backup.counts.keys, backup.exact_keys, backup.exact_lost) == (1, 0, [])
+            assert (backup.counts.keys, backup.exact_keys, backup.exact_lost) == (
+                1,
+                0,
+                [0, 1, 2, 3],
+            )
 
     run(scenario())
 
