@@ -57,8 +57,8 @@ class IdGenerator:
 
     def _timestamp(self, wall_ms: int) -> int:
         latest_ms, now_ms = self._latest_ms, wall_ms + self._ahead_ms
-        # After the system clock has stepped back, timestamps advance at half speed until it catches
-        # up. If they stood still, ids would repeat, and replicas would have to keep them all.
+        # After the system clock has stepped back, timestamps advance at up to half speed until it
+        # catches up. If they stood still, ids would repeat, and replicas would keep them all.
         if now_ms < latest_ms - SET_BACK_MS and wall_ms // 2 != self._advanced_at:
             self._advanced_at = wall_ms // 2
             return latest_ms + 1
