@@ -430,12 +430,26 @@ async def open_node(
     storage = await asyncio.to_thread(
         open_storage, config, member, data_dir, first_start, recovering
     )
-    known = storage.recover_view(view)
-    registers = await asyncio.to_thread(open_registers, data_dir, config, member)
-    server = NodeServer(config, secrets, member.node, known, storage, registers, budget)
+    server = None
+    try:
+        known = storage.recover_view(view)
+        registers = await asyncio.to_thread(open_registers, data_dir, config, member)
+        server = NodeServer(config, secrets, member.node, known, storage, registers, budget)
+        await _start(server, member, data_dir, host)
+    except Exception:  # release the directory, or the next attempt would find it locked
+        if server is not None:
+            await server.close()
+        storage.disk.close()
+        raise
+    return server
+
+
+async def _start(server: NodeServer, member: RingMember, data_dir: str, host: str) -> None:
+    """Begin a node's incarnation, listen on `host`, and join the cluster."""
+    config, storage = server.config, server.storage
+    before = server.view.nodes().get(member.node)
     if not storage.is_held_back:
         server.start_voting()
-    before = known.nodes().get(member.node)
     incarnation = await asyncio.to_thread(storage.new_incarnation, wall_ms())
     if incarnation:
         server.begin(incarnation)
@@ -458,4 +472,3 @@ async def open_node(
     server.join(replace(record, zone=latest.zone, weight=latest.weight, machine=member.machine))
     if not server.incarnation:
         server.renew()
-    return server

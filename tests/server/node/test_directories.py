@@ -142,3 +142,23 @@ def test_node_finds_other_members_after_restart_with_empty_view(tmp_path: Path) 
             await asyncio.wait_for(client.put("key", b"y", w=3), 5)
 
     run_for_real(scenario())
+
+
+@pytest.mark.parametrize("step", ["open_registers", "NodeServer.open"])
+def test_failed_start_does_not_keep_the_directory_locked(tmp_path: Path, step: str) -> None:
+    def fail(*_: object) -> None:
+        raise OSError("not yet")
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            client = await cluster.connect()
+            await client.put("k", b"v", w=3)
+            await cluster.kill_node("n1")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(f"dynamo_ray.server.node.server.{step}", fail)
+                with pytest.raises(OSError, match="not yet") as failure:
+                    await cluster.start_node("n1", first_start=False)
+            node = await cluster.start_node("n1", first_start=False)
+            assert failure.value and node.status()["keys"] == 1  # the error holds its frames
+
+    run_for_real(scenario())
