@@ -207,11 +207,13 @@ class RepairSchedule:
             other.retries.append((task.partition, self._now_ms + self._retry_ms, task.leads))
 
     def _due(self, other: _Peer) -> tuple[int, bool] | None:
-        if other.retries and other.retries[0][1] <= self._now_ms:
+        turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
+        overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
+        # The longer overdue goes first, so that failing partitions cannot starve the others.
+        if other.retries and self._now_ms - other.retries[0][1] >= max(0, overdue_ms):
             partition, _, leads = other.retries.popleft()
             return partition, leads
-        turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
-        if other.leads and other.leads[0][1] <= turn_ms:
+        if overdue_ms >= 0:
             return other.leads.popleft()[0], True
         if other.follows and other.follows[0][1] <= other.last_down_ms:
             return other.follows.popleft()[0], False

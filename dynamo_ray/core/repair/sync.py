@@ -50,6 +50,7 @@ class Comparison:
     began_ms: int
     is_compared: bool = False
     is_complete: bool = True
+    full: set[bytes] = field(default_factory=set)  # the nodes that have refused keys
     waits: int = 0  # how often the peer was still hashing
     branches: list[int] = field(default_factory=list)
     buckets: list[int] = field(default_factory=list)
@@ -72,6 +73,7 @@ class Schedule(Protocol):
 PAGE_KEYS = 500  # merging this many takes a few milliseconds
 PAGE_BYTES = 512 * 1024
 MAX_WAITS = 300  # ticks for which a peer that is still hashing may hold up the other comparisons
+MAX_DEMANDED_WAITS = 20 * MAX_WAITS  # an operator's repair is not retried, so it waits longer
 
 
 class AntiEntropy:
@@ -121,8 +123,8 @@ class AntiEntropy:
         current = self._current
         if current is None or request is None:
             return []
-        may_wait = self._push_only or current.task.demanded or current.waits < MAX_WAITS
-        if _is_still_hashing(request, reply) and may_wait:
+        max_waits = MAX_DEMANDED_WAITS if current.task.demanded else MAX_WAITS
+        if _is_still_hashing(request, reply) and (self._push_only or current.waits < max_waits):
             current.waits += 1
             return []
         if isinstance(request, Fetch) and isinstance(reply, Fetched):
@@ -227,15 +229,26 @@ class AntiEntropy:
 
     def _on_full(self, current: Comparison, refused: Merge) -> list[Effect]:
         """Go on after a node has refused keys. It still gives keys, and may take tombstones."""
+        receiver = self._replica.node if self._is_local else current.task.node
         current.is_complete = False
+        current.full.add(receiver)
+        self._skip_new_keys(current)
         rows = zip(refused.keys, refused.states, strict=True)
         deleted = {key: state for key, state in rows if not has_value(state)}
         if len(deleted) == len(refused.keys):
             (current.pull if self._is_local else current.push).clear()
         elif deleted:
             merge = Merge([*deleted], refused.partitions[: len(deleted)], [*deleted.values()])
-            return self._send(self._replica.node if self._is_local else current.task.node, merge)
+            return self._send(receiver, merge)
         return self.advance()
+
+    def _skip_new_keys(self, current: Comparison) -> None:
+        """Send a full node only keys that it holds, since only those can free its memory."""
+        if self._replica.node in current.full:
+            held = self._replica.maps[current.task.partition]
+            current.pull = [(key, size) for key, size in current.pull if key in held]
+        if current.task.node in current.full:
+            current.push = [(key, theirs) for key, theirs in current.push if theirs]
 
     def _on_compared(self, current: Comparison, reply: Compared) -> bool:
         if len(reply.branches) not in (0, WIDTH):
@@ -282,6 +295,7 @@ class AntiEntropy:
                     current.pull.append((key, size))
                 if state is not None:
                     current.push.append((key, their_digest))
+        self._skip_new_keys(current)
         current.after = keys[-1] if keys else current.after
         if reply.last:
             current.buckets = []

@@ -251,7 +251,7 @@ def is_expired(version: Version, now_ms: int) -> bool:
 
 
 def has_value(state: bytes) -> bool:
-    """Return whether a state, which may be malformed, is more than tombstones and hashes."""
+    """Return whether a state holds a value, other than a lone empty one, or is malformed."""
     if not is_canonical(state):
         return True
     if is_simple(state):

@@ -210,3 +210,13 @@ def test_ring_change_keeps_the_anti_entropy_schedule_of_each_owner_pair(
                     for at, _ in (*other.leads, *other.follows)
                 }:
                     compared[task.partition, task.node] = now_ms
+
+
+def test_partition_that_keeps_failing_does_not_starve_the_others() -> None:
+    schedule, compared = rounds(), set[int]()
+    for now_ms in range(QUIET_MS, 1_000_000, 2 * AGAIN_MS):  # a retry is due at every turn
+        schedule.on_tick(now_ms, frozenset({C}))
+        if task := schedule.next():
+            schedule.on_end(task, now_ms, False)
+            compared.add(task.partition)
+    assert compared >= {0, 1}

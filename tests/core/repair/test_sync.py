@@ -314,13 +314,28 @@ def test_node_at_its_hard_limit_still_takes_tombstones(full: bytes) -> None:
     assert world.held(full) == {b"k": deleted}
 
 
-def test_repair_on_demand_waits_for_a_peer_that_hashes_for_long() -> None:
+@pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
+def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes) -> None:
+    held = {b"k": OLD}, {b"%d" % number: OTHER for number in range(3 * syncs.PAGE_KEYS)}
+    world = pair(*(held if full == A else held[::-1]))
+    world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    for _ in range(50):
+        world.nodes[B].replica.forest.on_tick()
+        world.tick(A, 100)
+    offered = [one.keys for _, one in world.sent if isinstance(one, Fetch if full == A else Merge)]
+    assert len({key for keys in offered for key in keys}) == syncs.PAGE_KEYS
+
+
+def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> None:
     world = pair({b"k": OLD}, {b"other": OLD})
     world.nodes[B].replica.forest._effort = 0
     world.nodes[A].rounds.on_demand([0], NOBODY)
     for _ in range(syncs.MAX_WAITS + 10):
         world.tick(A, 100)
     assert world.nodes[A].repair_status()["failed"] == 0
+    for _ in range(syncs.MAX_DEMANDED_WAITS):
+        world.tick(A, 100)
+    assert world.nodes[A].repair_status()["failed"] == 1
 
 
 def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers() -> None:
