@@ -81,7 +81,8 @@ class Member:
         self.placement = placed(config, view)
         self.me = me
         self.record: MemberRecord | None = None
-        # The nodes that have answered this member's gossip since `join`; None once most have.
+        # The nodes that have answered this member's gossip since `join`. It is None once most
+        # have, and a greater record of this member is then a successor's.
         self._answered: set[bytes] | None = None
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
@@ -253,8 +254,10 @@ class Member:
     def learn(self, view: View) -> None:
         before = self.placement
         self.placement = before.learn(view)
-        if self._answered is not None and self.record:  # later, a greater record is a successor's
-            self._set_record(self.record)
+        if self._answered is not None and (record := self.record):
+            self._set_record(record)
+            if self.record is not record:  # only once, or two processes could take turns for ever
+                self._answered = None
         self._follow_change(before)
 
     def _follow_change(self, before: Placement) -> None:

@@ -100,3 +100,21 @@ def test_old_records_are_overridden_although_the_first_node_to_answer_lacks_them
             await published(cluster, node)
 
     run(scenario())
+
+
+def test_two_coordinators_with_one_name_stop_overriding_each_other_during_an_outage(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:
+            for name in ("n2", "n3"):
+                await cluster.kill_node(name)
+            cluster.coordinators["old"] = await cluster.start_coordinator("c1")
+            await asyncio.sleep(2)
+            new = await cluster.start_coordinator("c1")
+            await asyncio.sleep(2)
+            record = new.record
+            await asyncio.sleep(2)
+            assert cluster.nodes["n1"].view.coordinators() == [record]
+
+    run(scenario())
