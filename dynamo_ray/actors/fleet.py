@@ -37,6 +37,7 @@ from dynamo_ray.errors import (
     BadRequestError,
     ClusterExistsError,
     ClusterNotFoundError,
+    DynamoError,
     UnavailableError,
 )
 from dynamo_ray.server.node.recovery_progress import describe_recovery
@@ -354,9 +355,10 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
         wait_until_up({member.name: handle})
     except BaseException:
         stop([handle])  # first, so that it cannot join after the check
-        if member.node in survey(cluster)[0].view.nodes():
-            remove(cluster, NODE, [member.name])
-            create_node(place, member, data_dir, host)
+        with contextlib.suppress(DynamoError):  # the first error says more
+            if member.node in survey(cluster)[0].view.nodes():
+                remove(cluster, NODE, [member.name])
+                create_node(place, member, data_dir, host)
         raise
 
 

@@ -26,6 +26,7 @@ from dynamo_ray.core.membership.cluster_config import (
     config_from,
 )
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
@@ -62,13 +63,19 @@ class StoredCluster:
         return sorted({member.machine for member in self.config.members} - {""})
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        def view_on(machine: str) -> View:
-            try:
-                return view_from(do_on(machine, views_in, self.folder, self.config.cluster_id))
-            except UnavailableError:  # an older release there takes no cluster id
-                return view_from(do_on(machine, views_in, self.folder))
+        rows = (self.ask(do_on, machine, views_in, self.folder) for machine in machines)
+        return placed(self.config, reduce(merge_views, map(view_from, rows), View()))
 
-        return placed(self.config, reduce(merge_views, map(view_on, machines), View()))
+    def ask(
+        self, do_on: Callable[..., Any], machine: str, function: Callable[..., Any], where: Any
+    ) -> Any:
+        """Call `function(where, cluster id)` on `machine`, without the id in an older release."""
+        try:
+            return do_on(machine, function, where, self.config.cluster_id)
+        except UnavailableError as error:
+            if not isinstance(getattr(error.__cause__, "cause", None), TypeError):
+                raise
+            return do_on(machine, function, where)
 
 
 def views_in(folder: Path, cluster_id: bytes = b"") -> list[Any]:
@@ -76,6 +83,12 @@ def views_in(folder: Path, cluster_id: bytes = b"") -> list[Any]:
     nodes = [path.parent for path in sorted(folder.glob(f"*/{VIEW}"))]
     own = (one for one in nodes if not cluster_id or cluster_of(one) in (None, cluster_id))
     return reduce(merge_views, (read_view(one) or View() for one in own), View()).to_rows()
+
+
+def remaining_founders(folder: Path, config: ClusterConfig) -> list[Member]:
+    """Return the first nodes that have not left. A later node may have a former one's directory."""
+    left = view_from(views_in(folder, config.cluster_id)).removals
+    return [one for one in config.members if one.node not in left]
 
 
 def cluster_of(node: Path) -> bytes | None:
@@ -186,8 +199,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     folders: dict[str, list[Path]] = {}
     for member in created.config.members:
         folders.setdefault(member.machine, []).append(created.folder / member.name)
-    cluster_id = created.config.cluster_id
-    if any(do_on(machine, are_kept, nodes, cluster_id) for machine, nodes in folders.items()):
+    if any(created.ask(do_on, machine, are_kept, nodes) for machine, nodes in folders.items()):
         return
     for machine, nodes in folders.items():
         do_on(machine, remove, nodes)

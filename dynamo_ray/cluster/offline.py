@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dynamo_ray.cluster.directory import read_stored
+from dynamo_ray.cluster.directory import read_stored, remaining_founders
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -306,8 +306,7 @@ def _config_in(folder: Path) -> ClusterConfig | None:
 
 
 def _node_dir(folder: Path, config: ClusterConfig | None) -> NodeDir:
-    left = (read_view(folder) or View()).removals  # a later node may have the name of one that left
-    members = [one for one in config.members if one.node not in left] if config is not None else []
+    members = [] if config is None else remaining_founders(folder.absolute().parent, config)
     member = next((one for one in members if one.name == folder.absolute().name), None)
     return NodeDir(folder, config if member is not None else None, member)
 

@@ -20,14 +20,13 @@ from dynamo_ray.cluster.directory import (
     node_folders,
     read_file,
     read_stored,
+    remaining_founders,
     save_defaults,
-    views_in,
     write_stored,
 )
 from dynamo_ray.cluster.start_arguments import OFF, StartArguments, secret_with_redis
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE, Machine
-from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
 from dynamo_ray.core.settings import SettingsError
@@ -62,9 +61,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
         arguments.config(name)
         return None
     config = arguments.applied_to(stored.config)
-    # A later node may have the name, and so the directory, of one that has left.
-    left = view_from(views_in(folder, config.cluster_id)).removals
-    for member in (one for one in config.members if one.node not in left):
+    for member in remaining_founders(folder, config):
         try:
             check_ownership(
                 folder / member.name, config.cluster_id, member.node, config.settings.partitions

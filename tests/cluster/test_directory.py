@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ray.exceptions import RayTaskError
 
 from dynamo_ray.cluster import directory as founding
 from dynamo_ray.cluster import offline
@@ -470,7 +471,7 @@ def test_new_node_with_the_name_of_a_removed_first_node_can_start_and_be_verifie
     identity_of(tmp_path, "n1")
     removed = read_stored(tmp_path).config.member("n2").node
     identity_of(tmp_path, "n2", node_id=b"y" * 8)
-    save_view(RealDisk(tmp_path / "n2"), View(removals={removed: b""}))
+    save_view(RealDisk(tmp_path / "n1"), View(removals={removed: b""}))
     assert check_start(tmp_path, "carts", arguments()) is not None
     (place,) = offline.node_dirs(tmp_path / "n2")
     assert not offline.verify(place).refused
@@ -529,6 +530,27 @@ def test_rollback_of_a_failed_start_keeps_the_node_directory_of_another_cluster(
     assert (tmp_path / "n2" / identities.PATH).exists()
 
 
+def do_on_earlier_release(machine: str, act: Any, where: Any, *more: Any) -> Any:
+    if more:
+        failed = RayTaskError(act.__name__, "", TypeError("too many arguments"))
+        raise UnavailableError(1, 0, "a Ray task failed") from failed
+    return act(where)
+
+
+def test_failed_start_is_rolled_back_on_a_machine_with_an_earlier_release(tmp_path: Path) -> None:
+    undo(create_or_read(tmp_path, "carts", arguments()), do_on_earlier_release)
+    assert read_stored(tmp_path) is None
+
+
+def test_silent_machine_is_not_asked_again_without_the_cluster_id(tmp_path: Path) -> None:
+    def do_on(machine: str, act: Any, where: Any, *more: Any) -> Any:
+        assert more
+        raise UnavailableError(1, 0, "the machine does not answer") from TimeoutError()
+
+    with pytest.raises(UnavailableError):
+        create_or_read(tmp_path, "carts", arguments()).placement([""], do_on)
+
+
 def test_start_ignores_the_view_in_a_node_directory_of_another_cluster(tmp_path: Path) -> None:
     stored = create_or_read(tmp_path, "carts", arguments())
     for name, cluster_id in (("n1", stored.config.cluster_id), ("n2", b"x" * 16)):
@@ -538,11 +560,6 @@ def test_start_ignores_the_view_in_a_node_directory_of_another_cluster(tmp_path:
 
     def added(do_on: Any) -> set[str]:
         return {one.name for one in stored.placement([""], do_on).view.nodes().values()}
-
-    def do_on_earlier_release(machine: str, act: Any, folder: Path, *more: Any) -> Any:
-        if more:
-            raise UnavailableError(1, 0, "a Ray task failed with TypeError")
-        return act(folder)
 
     assert added(do_here) == {"known-to-n1"}
     assert "known-to-n1" in added(do_on_earlier_release)
