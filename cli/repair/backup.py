@@ -76,7 +76,7 @@ async def create(
     if result.exact_lost:
         lost = f"{len(result.exact_lost):,} partitions"
         why = "most of their owners lost them or are down"
-        render.log(f"without the exact keys of {lost}: {why}", "yellow")
+        render.log(f"exact keys of {lost} may be missing: {why}", "yellow")
 
 
 def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = JSON) -> None:
@@ -158,7 +158,7 @@ async def restore(
         if warning:
             render.log(warning, "yellow")
     if found.exact_lost:
-        plan += "; the backup lacks some exact keys"
+        plan += "; the backup may lack some exact keys"
     if change.dry_run:
         render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):

@@ -34,7 +34,7 @@ def back_up(arguments: ConnectArguments, uri: str | os.PathLike[str], exact: boo
     made = _run_interruptibly(create())
     if made.exact_lost:
         lost = len(made.exact_lost)
-        _log.warning("the backup lacks the exact keys of %d partitions (lost or down)", lost)
+        _log.warning("the backup may lack the exact keys of %d partitions", lost)
     return backups.backup_in(place, made.name)
 
 
