@@ -47,6 +47,7 @@ class HostedServer:
         backoff = Backoff(RETRY_S, MAX_RETRY_S)
         while not await self._open(opener):
             await asyncio.sleep(backoff.next_s())
+            gc.collect()  # or each attempt's copy of the data could stay in memory
 
     async def _open(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         try:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+import queue
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -172,3 +175,24 @@ import pandas  # whoever does want it gets it
 def test_node_process_imports_arrow_without_pandas() -> None:
     """A node avoids importing pandas, which would double its startup CPU time and add 40 MB."""
     subprocess.run([sys.executable, "-c", WARMED_UP], check=True, timeout=60)
+
+
+def test_data_of_a_failed_start_is_freed_before_the_next_attempt(host) -> None:
+    class Data:
+        def __init__(self) -> None:
+            self.cycle = self
+
+    loaded: weakref.WeakSet[Data] = weakref.WeakSet()
+    counts: queue.Queue[int] = queue.Queue()
+
+    async def opener() -> None:
+        loaded.add(Data())
+        counts.put(len(loaded))
+        raise OSError("not yet")
+
+    gc.disable()
+    try:
+        host(opener)
+        assert [counts.get(timeout=30) for _ in range(3)] == [1, 1, 1]
+    finally:
+        gc.enable()
