@@ -84,6 +84,7 @@ class Member:
         # The nodes that have answered this member's gossip since `join`. It is None once most
         # have, and a greater record of this member is then a successor's.
         self._answered: set[bytes] | None = None
+        self._refutations = 0
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
@@ -256,7 +257,9 @@ class Member:
         self.placement = before.learn(view)
         if self._answered is not None and (record := self.record):
             self._set_record(record)
-            if self.record is not record:  # only once, or two processes could take turns for ever
+            self._refutations += self.record is not record
+            # Each node may hold another old record, but two processes must not take turns for ever.
+            if self._refutations >= len(self.ring.members):
                 self._answered = None
         self._follow_change(before)
 

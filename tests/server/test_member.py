@@ -118,3 +118,23 @@ def test_two_coordinators_with_one_name_stop_overriding_each_other_during_an_out
             assert cluster.nodes["n1"].view.coordinators() == [record]
 
     run(scenario())
+
+
+def test_coordinator_overrides_the_different_old_records_of_several_nodes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            await asyncio.sleep(4)
+            await cluster.kill_node("n1")
+            await cluster.kill_coordinator("c1")
+            await cluster.start_coordinator("c1")
+            await asyncio.sleep(4)
+            await cluster.kill_all()
+            set_clock_back()
+            await cluster.start_node("n1", first_start=False)
+            server = await cluster.start_coordinator("c1")
+            await asyncio.sleep(2)
+            for name in ("n2", "n3"):
+                await cluster.start_node(name, first_start=False)
+            await published(cluster, server)
+
+    run(scenario())
