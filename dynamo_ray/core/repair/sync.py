@@ -243,12 +243,16 @@ class AntiEntropy:
         return self.advance()
 
     def _skip_new_keys(self, current: Comparison) -> None:
-        """Send a full node only keys that it holds, since only those can free its memory."""
+        """Drop the values that a full node lacks. A pull cannot tell them from tombstones."""
+        held = self._replica.maps[current.task.partition]
         if self._replica.node in current.full:
-            held = self._replica.maps[current.task.partition]
             current.pull = [(key, size) for key, size in current.pull if key in held]
         if current.task.node in current.full:
-            current.push = [(key, theirs) for key, theirs in current.push if theirs]
+            current.push = [
+                (key, theirs)
+                for key, theirs in current.push
+                if theirs or not has_value(held.get(key, b""))
+            ]
 
     def _on_compared(self, current: Comparison, reply: Compared) -> bool:
         if len(reply.branches) not in (0, WIDTH):

@@ -326,6 +326,16 @@ def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes
     assert len({key for keys in offered for key in keys}) == syncs.PAGE_KEYS
 
 
+def test_full_peer_gets_the_tombstones_of_keys_that_it_lacks() -> None:
+    deleted = state(version(dot("a", 1), None))
+    held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": deleted}
+    world = pair(held, {})
+    world.nodes[B].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    for _ in range(20):
+        world.tick(A, 100)
+    assert world.held(B) == {b"last": deleted}
+
+
 def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> None:
     world = pair({b"k": OLD}, {b"other": OLD})
     world.nodes[B].replica.forest._effort = 0
