@@ -209,7 +209,7 @@ class RepairSchedule:
     def _due(self, other: _Peer) -> tuple[int, bool] | None:
         turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
         overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
-        # The longer overdue goes first, so that failing partitions cannot starve the others.
+        # Whichever is more overdue goes first, so failing partitions cannot starve the others.
         if other.retries and self._now_ms - other.retries[0][1] >= max(0, overdue_ms):
             partition, _, leads = other.retries.popleft()
             return partition, leads

@@ -228,7 +228,7 @@ class AntiEntropy:
         return isinstance(request, Merge) and isinstance(reply, Merged)
 
     def _on_full(self, current: Comparison, refused: Merge) -> list[Effect]:
-        """Go on after a node has refused keys. It still gives keys, and may take tombstones."""
+        """Continue a comparison with a full node, which can still send keys and take tombstones."""
         receiver = self._replica.node if self._is_local else current.task.node
         current.is_complete = False
         current.full.add(receiver)
