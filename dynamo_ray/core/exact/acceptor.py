@@ -50,7 +50,7 @@ from dynamo_ray.core.messages.exact import FetchedExact, FetchExact
 from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.read_replies import encode_read_reply
 
-RESERVED_BALLOTS = 1 << 20
+RESERVED_BALLOTS, RESERVED_PARTITIONS = 1 << 20, 64  # by one fsync
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Removed = tuple[int, bytes, bytes, int]  # a partition, and the fields of a Watermark
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
@@ -400,12 +400,23 @@ class Acceptor:
     ) -> None:
         # A promise up to the reserved ballot normally needs no log record of its own.
         if ballot > meta.reserved:
-            counter = ballot_counter(ballot) + RESERVED_BALLOTS
-            reserved = make_ballot(meta.acceptor_ids, counter, MAX_NODE_ID)
-            rows.append(self.store(place[0], meta._replace(reserved=reserved)))
+            rows += self._reserve(place[0], ballot_counter(ballot) + RESERVED_BALLOTS)
         assert ballot <= self.metadata[place[0]].reserved, "a restart must keep the promise"
         if not self.registers.promise(place, register):
             rows.append((*place, register))
+
+    def _reserve(self, partition: int, counter: int) -> list[Row]:
+        """Reserve the ballots up to `counter` in a partition and its neighbours. Return the rows.
+
+        A proposer has one counter for all partitions, so the neighbours will soon need them too.
+        """
+        rows, first = list[Row](), partition - partition % RESERVED_PARTITIONS
+        for one in filter(self.votes_for, range(first, first + RESERVED_PARTITIONS)):
+            meta = self.meta(one)
+            reserved = make_ballot(meta.acceptor_ids, counter, MAX_NODE_ID)
+            if reserved > meta.reserved:
+                rows.append(self.store(one, meta._replace(reserved=reserved)))
+        return rows
 
     def on_failed(self, partitions: Iterable[int]) -> None:
         """Drop the cached metadata of partitions that were rolled back after a log failure."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dynamo_ray.core.exact.acceptor import RESERVED_PARTITIONS
 from dynamo_ray.core.exact.ballots import initial_acceptor_ids, make_ballot
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -110,3 +111,20 @@ def test_transfer_from_a_node_that_lost_its_paxos_state_does_not_make_the_target
     source.begin(KNOWN)
     move_slot(source, target, 1)
     assert not target.owner.acceptor.votes_for(0)
+
+
+def test_one_fsync_reserves_ballots_for_neighbouring_partitions_but_never_lowers_a_limit() -> None:
+    count = 2 * RESERVED_PARTITIONS
+    settings = Settings(partitions=count)
+    known = placement(Ring(count, 3, RING.members, (A, B, C) * count), settings)
+    owner = ExactOwner(A, settings, known, [{} for _ in range(count)])
+    owner.begin(known, is_new=True)
+    acceptor, high = owner.acceptor, make_ballot(ACCEPTOR_IDS, 1 << 40, B)
+    acceptor.promise_for_all(2, high)
+    acceptor.closed = frozenset({3})  # its metadata may have gone to the next owner
+    ballot = make_ballot(ACCEPTOR_IDS, 1, B)
+    vote = Vote([b"k"], [1], [ACCEPTOR_IDS], [ballot], [None], [b""], [b""])
+    (logged,) = acceptor.on_vote("p", vote, 0)
+    assert sorted(logged.partitions) == [0, 1, *range(4, RESERVED_PARTITIONS)]
+    assert all(acceptor.meta(partition).reserved > ballot for partition in logged.partitions)
+    assert acceptor.meta(2).reserved == high
