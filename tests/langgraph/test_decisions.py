@@ -5,17 +5,15 @@ import pytest
 from dynamo_ray.langgraph import admission
 from dynamo_ray.langgraph.admission import NULL_TASK, Refusal, Write, position_of, refusal
 from dynamo_ray.langgraph.layout import ThreadKeys, parse_page
-from dynamo_ray.langgraph.threads import garbage, paging
+from dynamo_ray.langgraph.threads import garbage, heads, paging
 from dynamo_ray.langgraph.threads.records import (
     BlobRef,
     CheckpointEntry,
-    EntryEncoder,
     Head,
     Paged,
     WritesEntry,
-    decode_head,
     decode_page,
-    encode_head,
+    size_of,
 )
 
 KEYS = ThreadKeys("p", "t")
@@ -36,6 +34,10 @@ def acquired(head, run_id):
 
 def grown(head, *drafts):
     return paging.append(head, drafts).head
+
+
+def encoded(head):
+    return heads.encode_head(head, heads.PackedEntries().updated(head.entries))
 
 
 def numbered(*drafts):
@@ -117,7 +119,7 @@ def test_large_checkpoint_values_get_their_own_keys_and_each_commit_has_a_bounde
     appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
     assert list(appended.values) == [BlobRef(1, 3, len(big)), BlobRef(1, 4, len(big))]
     assert appended.head.value_count == 5
-    assert decode_head(encode_head(appended.head)) == appended.head
+    assert heads.decode_head(encoded(appended.head))[0] == appended.head
     many = paging.append(head, [writes("a", big[1:])] * 1000)
     assert 1 < len(many.entries) < 40
 
@@ -140,17 +142,7 @@ def test_conversation_metadata_stays_small_however_many_task_writes_are_stored()
     head = grown(EMPTY, checkpoint("a"))
     for _ in range(300):
         head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))
-        assert len(encode_head(head)) < paging.RETAINED_BYTES + 2000
-
-
-@pytest.mark.parametrize("is_unordered", [False, True])
-@pytest.mark.parametrize("is_split", [False, True])
-def test_conversation_metadata_round_trips_when_the_encoder_is_reused(is_unordered, is_split):
-    empty = EMPTY._replace(is_unordered=is_unordered, has_split_values=is_split)
-    encoder = EntryEncoder()
-    for names in ("", "a", "abc", "abc", "xbc", "xbd", "xb", "b", "b" * 15, "b" * 16, ""):
-        head = grown(empty, *map(checkpoint, names))
-        assert decode_head(encode_head(head, encoder)) == head
+        assert size_of(head.entries) < paging.RETAINED_BYTES + 2000
 
 
 def piece(epoch, number, area="values"):

@@ -17,7 +17,7 @@ from langgraph.types import Command, interrupt
 
 from dynamo_ray import add_ons
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
-from dynamo_ray.langgraph.threads import records
+from dynamo_ray.langgraph.threads import heads, records
 from tests.langgraph.harness import chain, checkpoint_of, delta_log, new_prefix, on
 
 SAMPLE = Path(__file__).parents[1] / "stored" / "langgraph" / "format1.json"
@@ -62,6 +62,13 @@ def write_sample_3(client):
     graph.invoke({"log": []}, on(), durability="sync")
 
 
+def write_sample_4(client):
+    """Write a thread whose compressed head two runs have extended."""
+    graph = chain(DynamoRaySaver(client, prefix="four"), *"abcd")
+    for _ in range(2):
+        graph.invoke({"log": []}, on(), durability="sync")
+
+
 def read_sample(path):
     stored = json.loads(path.read_text())
     return {
@@ -95,7 +102,20 @@ def test_sample_of_format_3_can_be_read_and_continued(client):
     assert graph.get_state(on()).values["log"] == [*MESSAGES_3, "more"]
 
 
-def test_data_without_new_features_stays_readable_for_earlier_releases(client):
+def test_sample_of_format_4_can_be_read_and_continued(client):
+    sample = read_sample(SAMPLE.with_name("format4.json"))
+    value = sample[b"four/head/t"]
+    assert records.unpack(value)[0] == 4 and add_ons.is_value_of(add_ons.KeyKind.HEAD, value)
+    assert heads.encode_head(*heads.decode_head(value)) == value
+    client.exact.put_many(sample)
+    graph = chain(DynamoRaySaver(client, prefix="four"), "more")
+    assert [one.metadata["step"] for one in graph.get_state_history(on())] == [*range(10, -2, -1)]
+    graph.invoke({"log": []}, on())
+    assert graph.get_state(on()).values["log"] == [*"abcdabcd", "more"]
+
+
+def test_data_without_new_features_stays_readable_for_earlier_releases(client, monkeypatch):
+    monkeypatch.setattr(heads, "PLAIN_BYTES", 1 << 20)
     client.exact.delete_many(list(client.exact.keys("sample/")))
     write_sample(client, message_bytes=200)  # so that no list is split
     assert any(b"/page/" in key for key in client.exact.keys("sample/"))
@@ -123,14 +143,14 @@ def test_thread_stored_by_an_earlier_release_can_be_read_and_continued(client, s
 @pytest.mark.parametrize("name", ["format1.json", "format2.json", "format3.json"])
 def test_thread_records_are_encoded_as_in_the_stored_sample(name):
     sample = read_sample(SAMPLE.with_name(name))
-    heads = [value for key, value in sample.items() if b"/head/" in key]
+    values = [value for key, value in sample.items() if b"/head/" in key]
     pages = [value for key, value in sample.items() if b"/page/" in key]
-    assert heads and [records.encode_head(records.decode_head(one)) for one in heads] == heads
+    assert values and [heads.encode_head(*heads.decode_head(one)) for one in values] == values
     assert pages and [records.encode_page(records.decode_page(one)) for one in pages] == pages
 
 
 def test_unknown_format_is_neither_read_nor_overwritten(client):
-    prefix, future = new_prefix(), records.pack((4, {}))
+    prefix, future = new_prefix(), records.pack((5, {}))
     client.exact.put_many({f"{prefix}/head/t": future, f"{prefix}/item/a/!k": b'{"format": 3}'})
     saver, store = DynamoRaySaver(client, prefix=prefix), DynamoRayStore(client, prefix=prefix)
     for call in (
@@ -139,5 +159,5 @@ def test_unknown_format_is_neither_read_nor_overwritten(client):
         lambda: saver.delete_thread("t"),
         lambda: store.put(("a",), "k", {}),
     ):
-        with pytest.raises(UnreadableDataError, match=r"has format [34].*upgrade dynamo-ray"):
+        with pytest.raises(UnreadableDataError, match=r"has format [35].*upgrade dynamo-ray"):
             call()

@@ -13,7 +13,7 @@ from langgraph.graph import MessagesState
 
 from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES
 from dynamo_ray.langgraph import ThreadMovedOnError
-from dynamo_ray.langgraph.threads import history, paging, records, splitting
+from dynamo_ray.langgraph.threads import heads, history, paging, records, splitting
 from tests.langgraph.harness import (
     chain,
     checkpoint_of,
@@ -44,8 +44,14 @@ async def stored(saver, kind=b""):
     return [one.value for key, one in found.items() if kind in key]
 
 
+async def stored_heads(saver):
+    return [heads.decode_head(value)[0] for value in await stored(saver, b"/head/")]
+
+
 async def head_formats(saver):
-    return [records.unpack(head)[0] for head in await stored(saver, b"/head/")]
+    """Return the formats that the heads have without compression."""
+    bare = [head._replace(entries=()) for head in await stored_heads(saver)]
+    return [records.unpack(heads.encode_head(head, heads.PackedEntries()))[0] for head in bare]
 
 
 def child_of(parent, **values):
@@ -215,7 +221,7 @@ def test_storage_format_is_not_downgraded_while_an_old_checkpoint_needs_the_newe
         await grow(saver, [7] * 5)
         await saver.acopy_thread("t", "u")
         assert await head_formats(saver) == [3, 3]
-        for head in map(records.decode_head, await stored(saver, b"/head/")):
+        for head in await stored_heads(saver):
             assert head.is_unordered and not records.has_split_values(head.entries)
 
     in_virtual_time(scenario)
@@ -251,7 +257,7 @@ def test_checkpoint_record_stays_small_when_the_graph_state_has_fifty_growing_li
             values = {f"log{number}": LOG[:count] for number in range(50)}
             await step(saver, **values)
         assert (await saver.aget(on()))["channel_values"] == values
-        (head,) = map(records.decode_head, await stored(saver, b"/head/"))
+        (head,) = await stored_heads(saver)
         assert records.size_of(head.entries[-1]) < paging.RETAINED_BYTES
 
     in_virtual_time(scenario)

@@ -10,7 +10,8 @@ from langgraph.checkpoint.base import empty_checkpoint
 
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
 from dynamo_ray.langgraph.layout import ThreadKeys
-from dynamo_ray.langgraph.threads.records import Head, encode_head
+from dynamo_ray.langgraph.threads.heads import PackedEntries, encode_head
+from dynamo_ray.langgraph.threads.records import Head
 from dynamo_ray.langgraph.threads.thread import random_name
 from dynamo_ray.redis import store
 from dynamo_ray.redis.commands.table import COMMANDS
@@ -158,7 +159,7 @@ def test_keys_that_only_resemble_internal_keys_are_not_protected(tmp_path, monke
 def test_redis_client_cannot_write_a_value_that_looks_like_a_protected_langgraph_record(
     tmp_path, length
 ):
-    head = encode_head(Head("t" * length, random_name(), random_name()))
+    head = encode_head(Head("t" * length, random_name(), random_name()), PackedEntries())
 
     async def scenario():
         async with serving(tmp_path) as cluster:

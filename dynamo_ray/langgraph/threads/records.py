@@ -16,7 +16,7 @@ import msgpack
 from dynamo_ray.langgraph.errors import UnreadableDataError
 
 # A record is written in the lowest format that can hold it, so that earlier releases can read it.
-FORMAT, UNORDERED_FORMAT, SPLIT_FORMAT = 1, 2, 3
+FORMAT, UNORDERED_FORMAT, SPLIT_FORMAT, COMPRESSED_FORMAT = 1, 2, 3, 4
 ROOT = ""  # the namespace of the outermost graph
 
 
@@ -175,53 +175,18 @@ def unpack(packed: bytes) -> Any:
     return msgpack.unpackb(packed, use_list=False, unicode_errors="surrogatepass")
 
 
-class EntryEncoder:
-    """Encodes a growing list of log entries, reusing the bytes from the previous call."""
-
-    _last: tuple[tuple[Entry, ...], bytes] = (), b""  # one attribute, so it changes atomically
-
-    def encode(self, entries: tuple[Entry, ...]) -> bytes:
-        known, packed = self._last
-        if entries[: len(known)] != known:
-            known, packed = (), b""
-        packed = b"".join([packed, *map(pack, map(_fields_of, entries[len(known) :]))])
-        self._last = entries, packed
-        return packed
-
-
-def encode_head(head: Head, encoder: EntryEncoder | None = None) -> bytes:
-    # msgpack cannot embed encoded data, so one-byte Nones stand in for it and are then cut off.
-    fields = *head[:-3], [None] * len(head.entries)
-    if head.has_split_values:
-        start, end = pack((SPLIT_FORMAT, (*fields, None)))[:-1], pack(head.is_unordered)
-    else:
-        start, end = pack((UNORDERED_FORMAT if head.is_unordered else FORMAT, fields)), b""
-    entries = (encoder or EntryEncoder()).encode(head.entries)
-    return start[: len(start) - len(head.entries)] + entries + end
-
-
-def decode_head(packed: bytes) -> Head:
-    number, contents = _contents(packed)
-    is_split = number == SPLIT_FORMAT
-    if not is_split:
-        contents = *contents, number == UNORDERED_FORMAT
-    *fields, root, nested, entries, is_unordered = contents
-    entries = tuple(map(_entry_from, entries))
-    return Head._make((*fields, Paged(*root), Paged(*nested), entries, is_unordered, is_split))
-
-
 def encode_page(entries: Sequence[Entry]) -> bytes:
     number = UNORDERED_FORMAT if has_unordered(entries) else FORMAT
     if has_split_values(entries):
         number = SPLIT_FORMAT
-    return pack((number, [_fields_of(entry) for entry in entries]))
+    return pack((number, [fields_of(entry) for entry in entries]))
 
 
 def size_of(entries: Entry | Sequence[Entry]) -> int:
     """Return the encoded size in bytes of a log entry or a list of entries."""
     if isinstance(entries, CheckpointEntry | WritesEntry):
-        return len(pack(_fields_of(entries)))
-    return len(pack([_fields_of(entry) for entry in entries]))
+        return len(pack(fields_of(entries)))
+    return len(pack([fields_of(entry) for entry in entries]))
 
 
 def has_unordered(entries: Iterable[Entry]) -> bool:
@@ -238,7 +203,7 @@ def has_split_values(entries: Iterable[Entry]) -> bool:
 
 
 def decode_page(packed: bytes) -> list[Entry]:
-    return [_entry_from(fields) for fields in _contents(packed)[1]]
+    return [entry_from(fields) for fields in contents_of(packed)[1]]
 
 
 def check_format(number: Any, newest: int) -> None:
@@ -249,22 +214,22 @@ def check_format(number: Any, newest: int) -> None:
         )
 
 
-def _contents(packed: bytes) -> tuple[int, Any]:
+def contents_of(packed: bytes) -> tuple[int, Any]:
     try:
         number, contents, *_ = unpack(packed)
     except (ValueError, TypeError) as error:
         raise UnreadableDataError(
             "a key under the checkpointer's prefix holds other data; choose another prefix"
         ) from error
-    check_format(number, SPLIT_FORMAT)
+    check_format(number, COMPRESSED_FORMAT)
     return number, contents
 
 
-def _fields_of(entry: Entry) -> tuple[Any, ...]:
+def fields_of(entry: Entry) -> tuple[Any, ...]:
     return entry[:-1] if isinstance(entry, CheckpointEntry) and not entry.is_unordered else entry
 
 
-def _entry_from(fields: tuple[Any, ...]) -> Entry:
+def entry_from(fields: tuple[Any, ...]) -> Entry:
     """Decode a CheckpointEntry or a WritesEntry. The number of fields tells which it is."""
     entry: Entry
     if len(fields) == len(WritesEntry._fields):

@@ -10,6 +10,7 @@ from dynamo_ray.langgraph.connection import ExactConnection
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound
 from dynamo_ray.langgraph.threads import ordering
+from dynamo_ray.langgraph.threads.heads import decode_head
 from dynamo_ray.langgraph.threads.page_listing import PageListing
 from dynamo_ray.langgraph.threads.paging import FLUSH_BYTES
 from dynamo_ray.langgraph.threads.records import (
@@ -20,7 +21,6 @@ from dynamo_ray.langgraph.threads.records import (
     Head,
     SplitValue,
     WritesEntry,
-    decode_head,
     decode_page,
     references,
 )
@@ -206,5 +206,5 @@ class Snapshot:
 
     async def _check_current(self) -> None:
         found = await self._connection.get(self._keys.head)
-        if found.value is None or decode_head(found.value).page_area != self.head.page_area:
+        if found.value is None or decode_head(found.value)[0].page_area != self.head.page_area:
             raise StaleSnapshotError

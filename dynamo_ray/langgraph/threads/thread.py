@@ -12,13 +12,8 @@ from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import ThreadBusyError
 from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
 from dynamo_ray.langgraph.threads import garbage, paging
-from dynamo_ray.langgraph.threads.records import (
-    BlobRef,
-    EntryEncoder,
-    Head,
-    decode_head,
-    encode_head,
-)
+from dynamo_ray.langgraph.threads.heads import PackedEntries, decode_head, encode_head
+from dynamo_ray.langgraph.threads.records import BlobRef, Head
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.process import runtime
 
@@ -39,12 +34,12 @@ class State(NamedTuple):
 
     head: Head
     version: int
-    size: int = 0  # of the encoded head
+    packed: PackedEntries = PackedEntries()
 
     @property
     def is_full(self) -> bool:
         """True if the thread's root record is so large that history must move to other keys."""
-        return self.size > paging.FLUSH_BYTES and bool(paging.divide(self.head)[1])
+        return self.packed.size > paging.FLUSH_BYTES and bool(paging.divide(self.head)[1])
 
 
 def random_name() -> str:
@@ -62,7 +57,6 @@ class Thread:
     ) -> None:
         self.connection, self.id, self.ttl_s = connection, thread_id, ttl_s
         self.keys = _keys_of(prefix, thread_id)
-        self._encoder = EntryEncoder()
         self._renewed = "", 0.0  # a value area, and until when its keys need no renewal
 
     def is_same(self, other: Thread) -> bool:
@@ -73,8 +67,10 @@ class Thread:
 
     async def read(self) -> State:
         found = await self.connection.get(self.keys.head)
-        head = self.empty_head() if found.value is None else decode_head(found.value)
-        return State(head, found.version, len(found.value or b""))
+        if found.value is None:
+            return State(self.empty_head(), found.version)
+        head, packed = decode_head(found.value)
+        return State(head, found.version, packed)
 
     def snapshot(self, head: Head, namespace: str | None = None) -> Snapshot:
         return Snapshot(self.connection, self.keys, head, namespace)
@@ -108,10 +104,11 @@ class Thread:
             await self._renew_data(state)
         if items:
             await self.store(items, head)
-        encoded = encode_head(head, self._encoder)
+        packed = state.packed.updated(head.entries)
+        encoded = encode_head(head, packed)
         version = await self.connection.put_if(self.keys.head, encoded, state.version, head.ttl_s)
         if version is not None:
-            return State(head, version, len(encoded))
+            return State(head, version, packed)
         # The write may still have succeeded: a resent write can conflict with its first attempt.
         return await self.collect_garbage() if items else await self.read()
 
@@ -217,7 +214,7 @@ class Threads:
             heads_prefix(self._prefix), after, LISTED_THREADS
         ):
             found = await self._connection.get_many(keys, lambda _: paging.FLUSH_BYTES)
-            heads = [decode_head(found[key].value or b"") for key in keys if key in found]
+            heads = [decode_head(found[key].value or b"")[0] for key in keys if key in found]
             if heads:
                 return [self.named(head.thread_id) for head in heads]
             after = keys[-1]
