@@ -43,7 +43,9 @@ class ScriptedSession:
         self.asked: list[Any] = []
         self._answer = answer
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         self.asked.append(message)
         on_answer(self._answer(message))
 
@@ -57,7 +59,9 @@ class ScriptedSession:
 class Slow(ScriptedSession):
     """A fake session that answers after 10 ms, so that further operations queue meanwhile."""
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         self.asked.append(message)
         asyncio.get_running_loop().call_later(0.01, on_answer, self._answer(message))
 

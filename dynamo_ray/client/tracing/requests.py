@@ -16,7 +16,7 @@ from dynamo_ray.client.arguments import Row
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
 from dynamo_ray.client.tracing.spans import SpannedSession, with_spans
 from dynamo_ray.client.tracing.traces import Attempt, Trace, steps_of
-from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.batching import BatchOptions, IsAwaited
 from dynamo_ray.client.transport.channels import Channel, IsAlive, OnFailure, OnReply
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
@@ -103,9 +103,11 @@ class _RecordingSession:
     def settings(self) -> Any:
         return self.session.settings
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], awaits: IsAwaited
+    ) -> None:
         recorder = _Recorder(self.session, message, self.on_trace, on_answer)
-        Request(recorder, message, timeout_s, recorder.end)  # type: ignore[arg-type]
+        Request(recorder, message, timeout_s, recorder.end, awaits)  # type: ignore[arg-type]
 
 
 @dataclass(eq=False)

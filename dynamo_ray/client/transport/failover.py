@@ -9,10 +9,11 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, Protocol
 
+from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
-from dynamo_ray.core.client.replies import is_final
+from dynamo_ray.core.client.replies import is_final, select_rows, widened
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.wire.errors import Failure
@@ -72,6 +73,7 @@ def ask_local(
     message: Any,
     timeout_s: float,
     on_answer: Callable[[Any], None],
+    awaits: IsAwaited,
 ) -> None:
     ends_at = asyncio.get_running_loop().time() + timeout_s
 
@@ -81,7 +83,7 @@ def ask_local(
             on_answer(reply)
         else:
             left_s = ends_at - asyncio.get_running_loop().time()
-            Request(pool, message, left_s, on_answer, reply)
+            Request(pool, message, left_s, on_answer, awaits, reply)
 
     pool.begun()
     here.ask(message, timeout_s, answered)
@@ -154,6 +156,7 @@ class Request:
 
     __slots__ = (
         "_attempts",
+        "_awaits",
         "_current",
         "_ends_at",
         "_max_patience_s",
@@ -171,12 +174,13 @@ class Request:
         message: Any,
         timeout_s: float,
         on_answer: Callable[[Any], None],
+        awaits: IsAwaited,
         first: Any = None,
         sent_to: Channel | None = None,
     ) -> None:
         """Send `message` to a coordinator, or take over a request that was already sent once.
 
-        To take over a request, pass one of these:
+        Row i is resent only while `awaits(i)`. To take over a request, pass one of these:
 
         - `first`: the reply to the first attempt, if that has already arrived.
         - `sent_to`: the channel on which the first attempt is still pending. The caller must then
@@ -184,6 +188,7 @@ class Request:
         """
         self._pool = pool
         self._on_answer = on_answer
+        self._awaits = awaits
         self._original = message
         ordered = pool.ordered(message.keys)
         if sent_to is not None:
@@ -261,17 +266,34 @@ class Request:
         if left_s <= 0:
             self._perform(self._attempts.on_reply(TOO_LATE))
             return
+        message, rows = effect.message, None
+        if self._current is not None:
+            # A cancelled put must not be resent, because it could overwrite a later write.
+            awaited = [at for at, row in enumerate(self._attempts.rows) if self._awaits(row)]
+            if not awaited:
+                self._perform(self._attempts.on_deadline())
+                return
+            if len(awaited) < len(message.keys):
+                message, rows = select_rows(message, awaited), awaited
         channel = self._current = effect.coordinator
         self._pool.channels.begun(channel, self._work)
         channel.call(
-            effect.message.KIND,
-            (channel.remote_expiry(int(left_s * 1000)), *to_fields(effect.message)),
-            partial(self.on_reply, channel, request=effect.message),
+            message.KIND,
+            (channel.remote_expiry(int(left_s * 1000)), *to_fields(message)),
+            partial(self.on_reply, channel, request=effect.message, rows=rows),
             partial(self.on_failure, channel),
             left_s + LATE_REPLY_S,
         )
 
-    def on_reply(self, channel: Channel, kind: int, fields: list[Any], request: Any = None) -> None:
+    def on_reply(
+        self,
+        channel: Channel,
+        kind: int,
+        fields: list[Any],
+        request: Any = None,
+        rows: Sequence[int] | None = None,
+    ) -> None:
+        """Handle the reply to `request`, of which only `rows` were sent, if those are given."""
         self._pool.channels.ended(channel, self._work)
         try:
             message = from_fields(kind, fields)
@@ -281,6 +303,8 @@ class Request:
                 f"cannot decode the coordinator's reply: {error} (check that the client and the "
                 "cluster run compatible releases)",
             )
+        if rows is not None:
+            message = widened(request, rows, message)
         self._perform(self._on_message(channel, message, request or self._original))
 
     def _on_message(self, channel: Channel, message: Any, request: Any = None) -> Effects[Channel]:

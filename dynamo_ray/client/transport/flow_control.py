@@ -240,7 +240,7 @@ class TrackedRequest:
         traffic = self.traffic
         self._sent_at = traffic.began(self.weight, self.since)
         left_s = max(MIN_TIMEOUT_S, traffic.left_s(self.since, self.timeout_s))
-        traffic.session.ask(self.message, left_s, self._on_reply)
+        traffic.session.ask(self.message, left_s, self._on_reply, self._awaits_sent)
 
     def resume(self, channel: Channel) -> Request:
         """Add flow control and failover to a request that the C extension sent on `channel`."""
@@ -248,7 +248,12 @@ class TrackedRequest:
         now = traffic.began(self.weight, self.since)
         self._sent_at = sent_at = self.since
         left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self.timeout_s) - (now - sent_at))
-        return Request(traffic.session, self.message, left_s, self._on_reply, sent_to=channel)
+        session, awaits = traffic.session, self.awaits
+        return Request(session, self.message, left_s, self._on_reply, awaits, sent_to=channel)
+
+    def _awaits_sent(self, at: int) -> bool:
+        """Return whether a caller waits for row `at` of `message`, which retries may narrow."""
+        return self.awaits(self._rows[at] if self._rows else at)
 
     def _on_reply(self, reply: Any) -> None:
         self.traffic.ended(self.weight, self._sent_at, reply)

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
+from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.transport.failover import Request, ask_local
 from dynamo_ray.client.transport.seeds import Seeds
@@ -180,12 +181,14 @@ class Session:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), timeout_s)
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], awaits: IsAwaited
+    ) -> None:
         here = self.channels.here
         if here is None:
-            Request(self, message, timeout_s, on_answer)
+            Request(self, message, timeout_s, on_answer, awaits)
         else:
-            ask_local(self, here, message, timeout_s, on_answer)
+            ask_local(self, here, message, timeout_s, on_answer, awaits)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
         for channel in self.ordered():

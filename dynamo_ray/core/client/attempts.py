@@ -100,6 +100,11 @@ class Attempts(Generic[C]):
         self._unmarked: PutDone | None = None  # the first attempt's success, kept as a fallback
         self.answered = False
 
+    @property
+    def rows(self) -> Sequence[int]:
+        """The indexes in the original message of the keys that the latest attempt is to send."""
+        return self._retried_rows or range(len(self._message.keys))
+
     def start(self) -> Effects[C]:
         return self._try_next()
 

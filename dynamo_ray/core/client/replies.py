@@ -156,14 +156,24 @@ def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
 
 
 def refused_reply(message: ClientRequest, refusal: Refused) -> Any:
+    return _blank_reply(message, tuple(failures_of(refusal, len(message.keys))))
+
+
+def _blank_reply(message: ClientRequest, failures: Sequence[Failure]) -> Any:
     count = len(message.keys)
-    failures = tuple(failures_of(refusal, count))
     if isinstance(message, ClientPut):
         return PutDone([None] * count, failures)
     if isinstance(message, ClientExact):
         zeros = [0] * count
         return ExactDone(zeros, zeros, [None] * count, zeros, 0, failures)
     return GetDone([None] * count, [b""] * count, False, failures)
+
+
+def widened(message: ClientRequest, rows: Sequence[int], reply: Any) -> Any:
+    """Convert a reply to only `rows` of `message` into one to all rows. The others are blank."""
+    if isinstance(reply, Refused):
+        return reply
+    return with_retried(_blank_reply(message, ()), rows, reply, is_strict(message))
 
 
 def overloaded_rows(reply: Any) -> list[int]:

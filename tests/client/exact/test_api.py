@@ -50,7 +50,9 @@ class RegisterSession(ScriptedSession):
             Operate(message.keys, partitions, *columns, again=message.again)
         )
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         self.asked.append(message)
         asyncio.get_running_loop().call_later(0.001, on_answer, self._done(message))
 

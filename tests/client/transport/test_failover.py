@@ -1,4 +1,4 @@
-"""Tests of a single request while the client's event loop is blocked."""
+"""Tests of a single request whose event loop is blocked, or whose callers stop waiting."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from dynamo_ray.client.transport.channels import Channels
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
+from dynamo_ray.core.messages.messages import Failure as KeyFailure
 from dynamo_ray.wire.errors import Failure
 from tests.client.test_many import run_scenario
 
@@ -46,10 +47,10 @@ class Coordinator:
 
 
 class Coordinators:
-    """A fake pool with a single coordinator."""
+    """A fake pool of coordinators."""
 
-    def __init__(self, one: Any) -> None:
-        self.channels = Channels({"c1": one}, None, 0)
+    def __init__(self, *some: Any) -> None:
+        self.channels = Channels({f"c{at}": one for at, one in enumerate(some)}, None, 0)
         self.ordered = self.channels.ordered
         self.slowest_round_trip_s = self.channels.slowest_round_trip_s
         self.begun = self.ended = lambda: None
@@ -58,7 +59,7 @@ class Coordinators:
 
 def send_put(one: Coordinator, timeout_s: float) -> list[Any]:
     replies: list[Any] = []
-    Request(Coordinators(one), PUT, timeout_s, replies.append)
+    Request(Coordinators(one), PUT, timeout_s, replies.append, lambda row: True)
     return replies
 
 
@@ -106,5 +107,44 @@ def test_client_rereads_the_coordinator_clock_and_resends_a_request_refused_as_e
         await asyncio.sleep(0.1)
         one.answer(DONE)
         assert replies == [DONE]
+
+    run_scenario(scenario)
+
+
+class Scripted(Coordinator):
+    """A fake channel that replies to each request with `script(keys)`."""
+
+    def __init__(self, script: Callable[[list[bytes]], Any]) -> None:
+        super().__init__()
+        self._script = script
+
+    def call(self, kind: int, fields: Any, on_reply: Any, on_failure: Any, timeout_s: float) -> int:
+        self.asked.append(on_reply)
+        asyncio.get_running_loop().call_soon(self.answer, self._script([*fields[1]]))
+        return 1
+
+
+@pytest.mark.parametrize("is_first_stored", [False, True])
+def test_failover_resends_only_the_puts_of_a_batch_that_are_still_awaited(
+    is_first_stored: bool,
+) -> None:
+    keys = [b"a", b"b", b"c", b"d"]
+    batch = ClientPut(keys, keys, [None] * 4, [key * 16 for key in keys], [0] * 4)
+    sent: list[list[bytes]] = []
+
+    def script(asked: list[bytes]) -> Any:
+        sent.append(asked)
+        if len(sent) > 1:
+            return PutDone(asked)
+        if not is_first_stored:
+            return Refused(Code.NOT_READY, "leaving")
+        failures = [KeyFailure(row, Code.UNAVAILABLE, 2, 0) for row in (1, 2, 3)]
+        return PutDone([b"a", None, None, None], failures)
+
+    async def scenario() -> None:
+        pool, reply = Coordinators(Scripted(script), Scripted(script)), asyncio.Future[Any]()
+        Request(pool, batch, 5.0, reply.set_result, lambda row: row != 2)
+        assert await reply == PutDone([b"a", b"b", None, b"d"])
+        assert sent == [keys, [b"b", b"d"] if is_first_stored else [b"a", b"b", b"d"]]
 
     run_scenario(scenario)

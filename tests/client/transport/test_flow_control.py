@@ -38,7 +38,9 @@ class Slow:
         self._under_way = 0
         self.hangs = False
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         loop = asyncio.get_running_loop()
         size = sum(len(value) for value in message.values)
         if self.hangs:
@@ -141,7 +143,9 @@ def test_default_timeout_grows_while_replies_are_slow() -> None:
         session, timeouts = Slow(pace=1e6), []
         ask = session.ask
 
-        def recording_ask(message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+        def recording_ask(
+            message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+        ) -> None:
             timeouts.append(timeout_s)
             ask(message, timeout_s, on_answer)
 
@@ -275,7 +279,9 @@ class PartlyBusySession:
         self.asked: list[Any] = []
         self._then = then
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         self.asked.append(message)
         reply = self._then if len(self.asked) > 1 and self._then else self._answer(message)
         asyncio.get_running_loop().call_later(0.001, on_answer, reply)
@@ -409,7 +415,9 @@ class Deferred(Slow):
         self._kept: list[Any] = []
         self._begins = False
 
-    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+    def ask(
+        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
+    ) -> None:
         if self._begins:
             super().ask(message, timeout_s, on_answer)
         else:

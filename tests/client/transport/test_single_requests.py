@@ -332,6 +332,36 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
+WRITES: dict[str, Callable[[AsyncClient], Coroutine[Any, Any, Any]]] = {
+    "put": lambda client: client.put("key", b"old"),
+    "delete": lambda client: client.delete("key"),
+    "put_many": lambda client: client.put_many({"key": b"old", "other": b"old"}),
+    "traced put": lambda client: client.with_options(trace=ignore).put("key", b"old"),
+    "exact put": lambda client: client.exact.put("key", b"old"),
+    "exact delete": lambda client: client.exact.delete("key"),
+}
+
+
+@needs_fast_path
+@ways
+@pytest.mark.parametrize("name", WRITES)
+def test_cancelled_write_is_not_resent(is_fast: bool, name: str) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: None
+            gone = asyncio.create_task(WRITES[name](client))
+            await until(lambda: bool(one.asked))
+            call, one.answer = one.call, lambda message: PUT_DONE
+            gone.cancel()
+            await client.put("key", b"new")
+            one.connection.reply(call, Refused.KIND, to_fields(Refused(Code.NOT_READY, "leaving")))
+            await client.put("after", b"the refusal has arrived")
+            await client._shared.session.drain(5)
+            assert len(one.asked) == 3
+
+    run_scenario(scenario)
+
+
 @needs_fast_path
 def test_fast_path_put_is_retried_even_if_the_clock_of_the_event_loop_is_ahead() -> None:
     """An event loop's clock may count the time in suspend, which `time.monotonic` omits."""
