@@ -4,7 +4,8 @@ An id has 16 bytes: a timestamp (u64, ms since 1970), the client id (5 bytes) an
 
 Owners refuse an id whose timestamp is too old to be checked for duplicates, or more than a day in
 the future. Each reply therefore contains a timestamp, which a client with a wrong system clock uses
-to correct the timestamps of its next ids.
+to correct the timestamps of its next ids. No reply shows that a correction has become needless, so
+one that moves timestamps ahead fades: owners keep a tombstone until its timestamp is a minute old.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ ID_BYTES = 16
 CLIENT_BYTES = 5
 COUNTER_RANGE = 1 << 24
 SET_BACK_MS = 1000
+FADE_AFTER_MS = 60_000
+FADE_DIVISOR = 8  # an offset of an hour fades in this many hours
 _ID = Struct(">QQ")  # the timestamp; the client id and the counter
 
 
@@ -35,7 +38,7 @@ class IdGenerator:
         self.client = client
         self._client_bits = int.from_bytes(client, "big") * COUNTER_RANGE
         self._numbers = iter(range(1 << 62))  # `next` is atomic, unlike `+=`
-        self._ahead_ms = 0
+        self._ahead_ms = self._learned_at = 0
         self._latest_ms = self._advanced_at = 0
         self._open: dict[int, int] = {}  # start time -> number of unfinished operations
         self._open_in_threads: dict[object, int] = {}  # caller -> start time
@@ -56,13 +59,22 @@ class IdGenerator:
         return _ID.pack(latest_ms, self._client_bits + next(self._numbers) % COUNTER_RANGE)
 
     def _timestamp(self, wall_ms: int) -> int:
-        latest_ms, now_ms = self._latest_ms, wall_ms + self._ahead_ms
+        latest_ms, now_ms = self._latest_ms, wall_ms
+        if self._ahead_ms:
+            now_ms += self._offset_ms(wall_ms)
         # After the system clock has stepped back, timestamps advance at up to half speed until it
         # catches up. If they stood still, ids would repeat, and replicas would keep them all.
         if now_ms < latest_ms - SET_BACK_MS and wall_ms // 2 != self._advanced_at:
             self._advanced_at = wall_ms // 2
             return latest_ms + 1
         return max(latest_ms, now_ms)
+
+    def _offset_ms(self, wall_ms: int) -> int:
+        ahead_ms = self._ahead_ms
+        if ahead_ms < -MAX_AHEAD_MS // 2:  # a clock that is less fast needs no correction
+            return ahead_ms
+        faded_ms = max(0, wall_ms - self._learned_at - FADE_AFTER_MS) // FADE_DIVISOR
+        return max(0, ahead_ms - faded_ms)
 
     def end_in_thread(self, caller: object) -> None:
         self._open_in_threads.pop(caller, None)
@@ -91,6 +103,8 @@ class IdGenerator:
         has refused an id (`is_refused`) and they are far ahead.
         """
         if cluster_ms > self._latest_ms:
-            self._ahead_ms = max(self._ahead_ms, cluster_ms + 1 - wall_ms)
+            self._ahead_ms = max(self._offset_ms(wall_ms), cluster_ms + 1 - wall_ms)
+            self._learned_at = wall_ms
         elif is_refused and 0 < cluster_ms < self._latest_ms - MAX_AHEAD_MS // 2:
             self._ahead_ms, self._latest_ms = cluster_ms - wall_ms, cluster_ms
+            self._learned_at = wall_ms

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.client.ids import ID_BYTES, IdGenerator
 
-ME = b"12345"
+ME, NOW, HOUR = b"12345", 1_800_000_000_000, 3_600_000
 
 
 def time_of(id_: bytes) -> int:
@@ -83,3 +83,32 @@ def test_refusal_of_a_slow_operation_does_not_set_a_correct_clock_back() -> None
     clock.begin(20_000, 1)
     clock.learn(15_000, wall_ms=20_000, is_refused=True)
     assert time_of(clock.begin(20_001, 1)[0]) == 20_001
+
+
+def test_learned_offset_fades_after_the_clock_was_corrected_and_timestamps_keep_rising() -> None:
+    """Owners keep a tombstone until its timestamp is a minute old, so an offset costs memory."""
+    clock = IdGenerator(ME)
+    clock.learn(NOW, wall_ms=NOW - HOUR)
+    times = []
+    for wall_ms in range(NOW, NOW + 12 * HOUR + 1, 60_000):
+        times.append(time_of(clock.begin(wall_ms, 1)[0]))
+        clock.learn(times[-1], wall_ms)
+    assert times == sorted(set(times)) and times[-1] == NOW + 12 * HOUR
+
+
+def test_faded_offset_does_not_return_with_a_smaller_one() -> None:
+    clock = IdGenerator(ME)
+    clock.learn(NOW + HOUR, wall_ms=NOW)
+    clock.learn(NOW + 24 * HOUR + 5, wall_ms=NOW + 24 * HOUR)
+    assert time_of(clock.begin(NOW + 24 * HOUR, 1)[0]) == NOW + 24 * HOUR + 6
+
+
+def test_offset_of_a_fast_clock_lasts_until_the_clock_is_corrected() -> None:
+    """Timestamps would otherwise stay a minute old, which is where owners begin to refuse them."""
+    clock = IdGenerator(ME)
+    clock.begin(NOW + 48 * HOUR, 1)
+    clock.learn(NOW, wall_ms=NOW + 48 * HOUR, is_refused=True)
+    assert time_of(clock.begin(NOW + 72 * HOUR, 1)[0]) == NOW + 24 * HOUR
+    corrected_ms = NOW + 25 * HOUR
+    clock.learn(corrected_ms - 60_000, corrected_ms, is_refused=True)
+    assert time_of(clock.begin(corrected_ms, 1)[0]) == corrected_ms
