@@ -363,9 +363,9 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
 
 
 def set_weight(cluster: str, node: str, weight: float) -> None:
-    """Set a node's weight in the ring. Raises UnavailableError if the node does not answer."""
+    """Set a node's weight in the ring. Raises UnavailableError unless the node has saved it."""
     try:
-        ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=CALL_S)
+        is_saved = ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=CALL_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
             1,
@@ -373,6 +373,13 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
             f"cannot set the weight of node {node!r} in cluster {cluster!r}, because the node does"
             " not answer; check its state with `dynamo-ray status`",
         ) from error
+    if is_saved is False:  # older releases return None
+        raise UnavailableError(
+            1,
+            0,
+            f"node {node!r} of cluster {cluster!r} could not save its new weight, and would forget"
+            " it at a restart; check its disk with `dynamo-ray status`, and try again",
+        )
 
 
 def end(cluster: str, node: str) -> None:

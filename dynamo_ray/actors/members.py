@@ -233,8 +233,11 @@ class NodeActor(MemberActor):
             status |= {"state": "recovering", "recovery": self.recovering.to_dict()}
         return {**status, "data_dir": self.data_dir}
 
-    def weigh(self, weight: float) -> None:
-        self.hosted.call(lambda: self.hosted.server.weigh(weight))
+    def weigh(self, weight: float) -> bool:
+        """Set the node's weight, and return whether it was saved for the next start."""
+        server = self.hosted.server
+        self.hosted.call(server.weigh, weight)
+        return bool(self.hosted.run(server.save_view(server.view)))
 
     def snapshot(self, timeout_s: float) -> dict[str, Any]:
         server = self.hosted.server

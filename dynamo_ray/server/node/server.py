@@ -262,6 +262,10 @@ class NodeServer(Member):
         self.begin(incarnation)
         self._renewing = False
 
+    async def save_view(self, view: View) -> bool:
+        """Merge `view` into the view on disk. Return False if that is not possible now."""
+        return not self._exact_keys.blocks_view_save and await self.log.save_view(view)
+
     async def _persist_view(self) -> None:
         # A failure is harmless: after a restart, the node gets the view from other members.
         await self.log.save_view(self.view)
@@ -272,8 +276,7 @@ class NodeServer(Member):
         view = View(slots=effect.slots)
         known, doubted = merge_views(self.view, view), effect.doubted
         is_durable = not doubted or await self.log.run(self.storage.doubt, doubted)
-        is_durable = is_durable and not self._exact_keys.blocks_view_save
-        is_durable = is_durable and await self.log.save_view(known)
+        is_durable = is_durable and await self.save_view(known)
         if is_durable:
             self.learn(view)
             self._spread(widely=True)  # forwarding alone often misses a coordinator

@@ -1,0 +1,47 @@
+"""Tests of a node's actor, run in this process without Ray."""
+
+from __future__ import annotations
+
+import math
+from unittest.mock import Mock
+
+import pytest
+
+from dynamo_ray.actors import fleet, members
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import UnavailableError
+from dynamo_ray.storage.views import read_view
+
+NODE = Member(b"1" * 8, "n1")
+
+
+@pytest.fixture
+def actor(monkeypatch, tmp_path):
+    """A running node that `fleet` finds, and that does not save its view periodically."""
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (NODE,))
+    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).founding(), "first_start": True}
+    monkeypatch.setattr(members, "_was_restarted", lambda: False)  # it would start Ray
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    monkeypatch.setattr("gc.set_threshold", lambda *given: None)
+    node = members.NodeActor(founding, fleet.row_of(NODE), str(tmp_path), "127.0.0.1")
+    assert node.describe(30)["state"] == "up"
+    node.hosted.call(setattr, node.hosted.server, "_next_save_at", math.inf)
+    monkeypatch.setattr(fleet, "find", lambda *name: Mock(weigh=Mock(remote=node.weigh)))
+    monkeypatch.setattr(fleet.ray, "get", lambda result, timeout: result)
+    yield node
+    node.stop()
+
+
+def test_weight_is_on_disk_when_it_is_acknowledged(actor, tmp_path) -> None:
+    fleet.set_weight("c", "n1", 0.5)
+    assert (read_view(tmp_path) or View()).nodes() == actor.hosted.server.view.nodes()
+    assert actor.describe()["weight"] == 0.5
+
+
+def test_weight_that_cannot_be_saved_is_not_acknowledged(actor, monkeypatch) -> None:
+    monkeypatch.setattr(actor.hosted.server.storage, "persist_view", lambda view: False)
+    with pytest.raises(UnavailableError, match="could not save"):
+        fleet.set_weight("c", "n1", 0.5)
