@@ -58,18 +58,20 @@ VIEWS = 16  # how many nodes a restarted coordinator asks; gossip supplies the r
 CLOSE_S = 30.0
 
 
-def current_view(cluster: str, me: str = "") -> View:
+def current_view(cluster: str, me: str = "") -> View | None:
     """Query a cluster's nodes through Ray, and return the merged view of those that answer in time.
 
     A member that restarts without a saved view needs this, because the view in its constructor
     arguments may be stale. A node passes its name as `me`, so that it does not wait for itself.
+    Returns None if there are nodes to ask, but none answers.
     """
     with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
         names = [name for name in fleet.member_names(cluster, fleet.NODE) if name != me]
         asked = random.sample(names, min(len(names), VIEWS))
         calls = {one: fleet.find(cluster, fleet.NODE, one).introduce.remote() for one in asked}
-        return fleet.merged(View(), replies(calls, ANSWER_S).values())
-    return View()  # the caller keeps its old view
+        if (answers := replies(calls, ANSWER_S)) or not calls:
+            return fleet.merged(View(), answers.values())
+    return None
 
 
 def _was_restarted() -> bool:
@@ -268,6 +270,10 @@ class NodeActor(MemberActor):
         # The node's new record overrides its last one, so it must first know its last weight.
         if _was_restarted() and read_view(Path(self.data_dir)) is None:
             known = await asyncio.to_thread(current_view, self.config.name, self.name)
+            if known is None:  # a node that fails here still answers, so two cannot deadlock
+                raise ConnectionError(
+                    "the node has no saved list of members, and waits for another node to answer"
+                )
             view = merge_views(view, known)
         server = await self._open_node(
             self.config,
@@ -317,7 +323,9 @@ class CoordinatorActor(MemberActor):
     async def _open(self) -> Member:
         view = self._view()
         if _was_restarted():
-            view = merge_views(view, await asyncio.to_thread(current_view, self.config.name))
+            view = merge_views(
+                view, await asyncio.to_thread(current_view, self.config.name) or view
+            )
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name
         server = await open_coordinator(

@@ -47,9 +47,17 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
             time.sleep(0.2)
 
 
-@pytest.mark.parametrize("has_disk", [False, True])
+@pytest.mark.parametrize(
+    ("has_disk", "names", "answers", "outcome"),
+    [
+        (True, ["n1", "n2"], True, "OSError: []"),
+        (False, ["n1", "n2"], True, "OSError: [0.0]"),
+        (False, ["n1", "n2"], False, "waits for another node"),
+        (False, ["n1"], False, "OSError: []"),
+    ],
+)
 def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty(
-    monkeypatch, tmp_path: Path, has_disk: bool
+    monkeypatch, tmp_path: Path, has_disk: bool, names: list[str], answers: bool, outcome: str
 ) -> None:
     nodes = Member(b"1" * 8, "n1"), Member(b"2" * 8, "n2")
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), nodes)
@@ -67,14 +75,14 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
         save_view(RealDisk(tmp_path), drained)
     monkeypatch.setattr("dynamo_ray.server.node.server.open_node", open_node)
     monkeypatch.setattr(members, "_was_restarted", lambda: True)
-    monkeypatch.setattr(members, "replies", lambda calls, timeout_s: calls)
-    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: ["n1", "n2"])
+    monkeypatch.setattr(members, "replies", lambda calls, timeout_s: calls if answers else {})
+    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: names)
     monkeypatch.setattr(fleet, "find", find)
     founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).founding(), "first_start": True}
     actor = members.NodeActor(founding, fleet.row_of(nodes[0]), str(tmp_path), "127.0.0.1")
     problem = actor.describe(30)["problem"]
     actor.hosted.close()
-    assert (asked, problem) == (([], "OSError: []") if has_disk else (["n2"], "OSError: [0.0]"))
+    assert outcome in problem and {*asked} == (set() if has_disk else {*names} - {"n1"})
 
 
 @pytest.mark.ray
