@@ -340,6 +340,14 @@ class NodeChanges:
             warnings.warn(text, RuntimeWarning, stacklevel=2)
         actors.fleet.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
+        # Concurrent drains can each pass their check, and then no plan moves anything.
+        placement = observe(self.name)[0]
+        if not weight and placement.owned(member_of(placement.ring, name).node):
+            raise BadRequestError(
+                f"node {name!r} still owns partitions, probably because another drain has left"
+                f" fewer than {placement.ring.copies} nodes with a weight above 0; add a node, or"
+                f" undo this drain with `dynamo-ray node drain {name} --weight 1`"
+            )
 
     def remove_node(
         self,

@@ -17,7 +17,12 @@ from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import UnsafeChangeError, WrongTypeError
+from dynamo_ray.errors import (
+    BadRequestError,
+    ClusterNotFoundError,
+    UnsafeChangeError,
+    WrongTypeError,
+)
 
 MEMBERS = tuple(Member(bytes([i]) * 8, f"n{i}") for i in range(1, 6))
 CONFIG = ClusterConfig(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
@@ -101,6 +106,37 @@ def test_interrupted_start_of_a_new_node_leaves_it_running_only_if_it_has_joined
     with pytest.raises(KeyboardInterrupt):
         fleet.join("carts", Member(b"\x06" * 8, "n6"), "", View())
     assert running == ({"n6"} if has_joined else set())
+
+
+def test_failed_start_of_a_new_node_is_reported_even_if_the_cluster_no_longer_answers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    found = fleet.ClusterInfo(CONFIG, unbalanced().view, []), {}
+    monkeypatch.setattr(fleet, "survey", Mock(side_effect=[found, ClusterNotFoundError("gone")]))
+    monkeypatch.setattr(fleet, "create_node", Mock())
+    monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=OSError("the disk is full")))
+    monkeypatch.setattr(fleet, "stop", Mock())
+    with pytest.raises(OSError, match="the disk is full"):
+        fleet.join("carts", Member(b"\x07" * 8, "n7"), "", View())
+
+
+@pytest.mark.parametrize("change", [NodeChanges.drain_node, NodeChanges.remove_node])
+def test_drain_fails_if_concurrent_drains_leave_too_few_nodes_for_its_data(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any], change: Callable[..., None]
+) -> None:
+    drained = View().with_records(
+        MemberRecord(b"i" * 16, 1, one.node, NODE_ROLE, one.name, "127.0.0.1", 7300, weight=0)
+        for one in MEMBERS[:3]
+    )
+    mock_observation(monkeypatch, placed(CONFIG, View()))
+    monkeypatch.setattr(
+        fleet, "set_weight", lambda *given: mock_observation(monkeypatch, placed(CONFIG, drained))
+    )
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    with pytest.raises(BadRequestError, match="'n1' still owns"):
+        change(cluster, "n1", timeout_s=0.1)
+    assert sent_views == []
 
 
 def test_node_replacement_publishes_view_to_members(

@@ -162,6 +162,7 @@ def test_draining_the_last_node_of_a_machine_or_zone_warns(zones, each, words, m
     cluster = Fake(monkeypatch, zones, each=each)
     monkeypatch.setattr(node_changes, "settle", lambda *_: None)
     monkeypatch.setattr(fleet, "set_weight", lambda *_: None)
+    monkeypatch.setattr(type(cluster.known), "owned", lambda *_: frozenset())
     members = cluster.known.ring.members
     drained = tuple(replace(one, weight=0.0) if one.name == "n6" else one for one in members)
     cluster.known = placed(replace(cluster.known.config, members=drained), View())
