@@ -29,32 +29,40 @@ def monitor_machines(cluster: str, me: str, view: Callable[[], View] = View) -> 
     Each coordinator runs this loop, and passes its own name as `me`.
     """
     since: dict[str, float] = {}
+    killed: set[tuple[str, str]] = set()
     while True:
         time.sleep(POLL_S)
         # Listing Ray's machines is expensive in a large cluster, so only a few coordinators poll.
-        if sum(one.name < me for one in serving(view())) >= MONITORS:
+        if not killed and sum(one.name < me for one in serving(view())) >= MONITORS:
             since = {}
             continue
         try:
             now = time.monotonic()
             since = {one: since.get(one, now) for one in placement.replaced()}
-            if lost := [one for one, began in since.items() if now - began >= SILENT_S]:
-                relocate(cluster, me, lost)
+            lost = [one for one, began in since.items() if now - began >= SILENT_S]
+            if lost or killed:
+                relocate(cluster, me, lost, killed)
         except Exception as error:  # Ray's head node may be down
             _log.warning("could not move members off replaced machines, will retry: %s", error)
 
 
-def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
+def relocate(
+    cluster: str, me: str, lost: Collection[str], killed: set[tuple[str, str]] | None = None
+) -> None:
     """Restart the members of the dead Ray nodes `lost` on the machines that replaced them.
 
     Only the surviving coordinator whose name sorts first does this; `me` is the caller's name.
+    `killed` keeps the (role, name) of members whose recreation failed, for the next call to retry.
     """
+    killed = set() if killed is None else killed
+    killed -= {(role, name) for role, name in killed if name in fleet.member_names(cluster, role)}
     names = [name.split("/") for name in actors_on(lost)]
     moving = {(n[1], n[2]) for n in names if len(n) == 3 and n[0] == cluster}
     unaffected = [
         c for c in fleet.member_names(cluster, COORDINATOR) if (COORDINATOR, c) not in moving
     ]
-    if not moving or unaffected[:1] != [me]:
+    moving = killed | (moving if unaffected[:1] == [me] else set())
+    if not moving:
         return
     place, described = fleet.survey(cluster)
     folders = fleet.data_dirs(described)
@@ -62,6 +70,8 @@ def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
         _log.warning("no node reports its data directory, so members are not moved yet")
         return
     for role, name in sorted(moving, reverse=True):  # nodes first
+        killed.add((role, name))  # Ray will no longer list it
         fleet.remove(cluster, role, [name])
         fleet.recreate(place, role, name, min(folders))
+        killed.remove((role, name))
         _log.warning("restarting %s %s because its machine was replaced", role, name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -46,8 +47,8 @@ class FakeRay:
 
     def kill(self, name: str, *, no_restart: bool) -> None:
         assert no_restart
-        del self.where[name]
-        self.ended.append(name)
+        if self.where.pop(name, None):
+            self.ended.append(name)
 
     def create(self, cluster: str, role: str, name: str, where: dict[str, Any], *args: Any) -> None:
         self.begun.append((f"{cluster}/{role}/{name}", where, args))
@@ -116,7 +117,7 @@ def test_actors_are_relocated_only_after_their_machine_has_been_unresponsive_for
     monkeypatch.setattr(relocation, "relocate", lambda *about: followed.append((clock[0], *about)))
     with pytest.raises(KeyboardInterrupt):
         relocation.monitor_machines("carts", "c1")
-    assert followed[0] == (45 + relocation.SILENT_S, "carts", "c1", [LOST])
+    assert followed[0] == (45 + relocation.SILENT_S, "carts", "c1", [LOST], set())
 
 
 def test_nodes_sort_ahead_of_coordinators_for_relocation() -> None:
@@ -130,3 +131,26 @@ def test_actors_of_a_lost_machine_are_not_moved_while_the_path_of_their_data_is_
     monkeypatch.setattr(relocation.fleet, "survey", lambda _: (place, {"n1": {"state": "down"}}))
     relocation.relocate("carts", "c2", [LOST])
     assert (fake.ended, fake.begun) == ([], [])
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_member_whose_recreation_failed_is_recreated_at_the_next_poll_unless_it_is_back(
+    fake: FakeRay, monkeypatch: pytest.MonkeyPatch, is_back: bool
+) -> None:
+    del fake.where["carts/coordinator/c1"]
+
+    def fail(*given: Any) -> None:
+        monkeypatch.setattr(relocation.fleet, "create", fake.create)
+        if is_back:  # as after `dynamo-ray start`
+            fake.where["carts/node/n3"] = THERE
+        raise RuntimeError("no GCS")
+
+    looks = Mock(side_effect=[[LOST], [], [], KeyboardInterrupt])  # Ray forgets the lost machine
+    monkeypatch.setattr(relocation.fleet, "create", fail)
+    monkeypatch.setattr(relocation.placement, "replaced", looks)
+    monkeypatch.setattr(relocation, "POLL_S", 0)
+    monkeypatch.setattr(relocation, "SILENT_S", 0)
+    with pytest.raises(KeyboardInterrupt):
+        relocation.monitor_machines("carts", "c2")
+    assert fake.ended == ["carts/node/n3"]
+    assert [name for name, *_ in fake.begun] == ([] if is_back else ["carts/node/n3"])
