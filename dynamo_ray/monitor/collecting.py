@@ -45,15 +45,13 @@ class Collector:
         self._placement: Placement | None = None
         self._owners: Owners = ()
         self._turn = 0
-        self._at = 0.0
 
     async def poll(self, within_s: float = TIMEOUT_S) -> Sample:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
         Raises ClusterConfigError if the cluster's config was written by a newer release.
         """
-        began = time.perf_counter()
-        self._at = max(time.time(), self._at + 0.001)
+        began, at = time.perf_counter(), time.time()
         placement = self._current_placement()
         members = self._connect_to(members_in(placement.view))
         if members:
@@ -63,7 +61,7 @@ class Collector:
         answers = {name: member.answer() for name, member in members.items()}
         status, metrics = status_from(placement, answers)
         took_s = time.perf_counter() - began
-        return Sample(self._at, took_s, status, self._owners, metrics)
+        return Sample(at, took_s, status, self._owners, metrics)
 
     def close(self) -> None:
         for member in self._connections.values():

@@ -24,7 +24,7 @@ Owners = tuple[tuple[str, ...], ...]
 class Sample:
     """The status and metrics of all members of a cluster, collected in one poll."""
 
-    at: float  # Unix time of the poll; strictly increasing from one sample to the next
+    at: float  # Unix time of the poll
     took_s: float
     status: Status
     owners: Owners  # owner names per partition; the object is reused while they are unchanged

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -14,6 +15,7 @@ import trustme
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.monitor import collecting
 from dynamo_ray.monitor.collecting import Collector
+from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.support.loopback import Loopback
@@ -55,6 +57,23 @@ def test_sample_contains_all_members_and_partition_owners(tmp_path: Path) -> Non
             numbers = second.numbers()
             assert numbers["n1"]["dynamo_keys"] == [[30]]
             assert "dynamo_operations_total" in numbers["c1"]
+
+    run(scenario())
+
+
+def test_samples_follow_a_system_clock_that_steps_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rates and the time for which a member has hung are computed from the samples' times."""
+
+    async def scenario() -> None:
+        async with _collecting(tmp_path) as (_, collector):
+            clock = Mock(wraps=time, time=Mock(side_effect=[5000.0, 1000.0, 1001.0]))
+            monkeypatch.setattr(collecting, "time", clock)
+            history = History()
+            for _ in range(3):
+                history.add(await collector.poll(5.0))
+            assert history.times() == [1000.0, 1001.0]
 
     run(scenario())
 
