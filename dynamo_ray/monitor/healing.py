@@ -49,7 +49,7 @@ def healing(history: History) -> list[Heal]:
         *_shortages(history.now.status.nodes),
         *_hints(history),
         *_copying(history, "what it may lack", DOUBTED, lambda node: node.doubted),
-        *_copying(history, "votes on exact keys", WITHOUT_VOTES, _without_votes),
+        *_copying(history, "votes on exact keys", WITHOUT_VOTES, without_votes),
         *_moves(history),
     ]
 
@@ -155,7 +155,7 @@ def _copying(
             yield Heal(title, much, pace.text, "from their other owners", pace.share)
 
 
-def _without_votes(node: NodeStatus) -> int:
+def without_votes(node: NodeStatus) -> int:
     return int(node.exact.get("without_votes", 0))
 
 

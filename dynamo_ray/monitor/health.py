@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
-from dynamo_ray.monitor.healing import hints_by_owner
+from dynamo_ray.monitor.healing import hints_by_owner, without_votes
 from dynamo_ray.monitor.history import History, mean
 from dynamo_ray.monitor.samples import Sample
 
@@ -43,13 +43,14 @@ class ClusterHealth(NamedTuple):
     more: str = ""
 
 
-def copies_up(history: History) -> dict[int, int]:
-    """Return {n: number of partitions that currently have n replicas up}."""
+def copies_up(history: History, without: Collection[str] = ()) -> dict[int, int]:
+    """Return {n: number of partitions with n replicas up}, not counting the nodes `without`."""
     sample, states = history.now, states_in(history)
     late = {name for name, state in sample.states.items() if "up" == states[name] != state}
-    if not late:
+    if not late and not without:
         return history.copies_up[-1][1]
     up = late | {node.name for node in sample.status.nodes if node.answers_reads}
+    up.difference_update(without)
     return Counter(len(up.intersection(owners)) for owners in sample.owners)
 
 
@@ -130,9 +131,12 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
     with_room = [node for node in reachable if node.state not in ("read-only", "full")]
     if len(reachable) < status.w:
         return "writes fail, and reads may fail or miss writes"
+    # A status does not say which partitions a node must copy first, unless it is all of them.
+    doubted = [node.name for node in reachable if 0 < node.owned <= node.doubted]
+    abstaining = [node.name for node in reachable if 0 < node.owned <= without_votes(node)]
     lacking, without_majority = (
-        sum(partitions for up, partitions in copies_up(history).items() if up < least)
-        for least in (status.r, status.n // 2 + 1)
+        sum(partitions for up, partitions in copies_up(history, without).items() if up < least)
+        for least, without in ((status.r, doubted), (status.n // 2 + 1, abstaining))
     )
     if not any(node.exact.get("keys") for node in reachable):
         without_majority = 0  # there are no exact keys
@@ -161,6 +165,9 @@ def _repair_phrase(history: History, status: Status) -> str:
     if lacking := [node.name for node in status.nodes if node.doubted]:
         verb = "copies what it" if len(lacking) == 1 else "copy what they"
         return f"{join_names(lacking)} {verb} may lack"
+    if lacking := [node.name for node in status.nodes if without_votes(node)]:
+        verb = "copies" if len(lacking) == 1 else "copy"
+        return f"{join_names(lacking)} {verb} votes on exact keys"
     if any(node.handover.get("left") for node in status.nodes):
         return "partitions move to their new owners"
     return ""

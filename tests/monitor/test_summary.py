@@ -115,6 +115,26 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
         "heals",
         "n2 copies what it may lack; reads and writes go on.",
     ),
+    "votes on exact keys were lost": (
+        [node("n1"), node("n2", exact={"without_votes": 4}), node("n3")],
+        "heals",
+        "n2 copies votes on exact keys; reads and writes go on.",
+    ),
+    "most owners lost their votes": (
+        [
+            node("n1", exact=EXACT),
+            node("n2", owned=8, exact={"without_votes": 8}),
+            node("n3", owned=8, exact={"without_votes": 8}),
+        ],
+        "bad",
+        "n2 and n3 copy votes on exact keys; reads and writes go on, but exact keys are refused in"
+        " all partitions.",
+    ),
+    "one is down while another has lost its disk": (
+        [node("n1"), down("n2"), node("n3", owned=8, doubted=8)],
+        "bad",
+        "n2 is down; writes go on, but in all partitions reads may fail or miss writes.",
+    ),
     "a node joins": (
         [node("n1", handover={"left": 3}), node("n2"), node("n3"), node("n4")],
         "heals",
