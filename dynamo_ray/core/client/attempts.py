@@ -57,6 +57,8 @@ PAUSE_S = 0.05
 MAX_OVERLOADED = 2
 # Refusals after which another coordinator may still accept the request.
 NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
+# Refusals that hold for earlier attempts too. What is a bad request depends on the release.
+REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST}
 
 C = TypeVar("C")  # what identifies a coordinator
 
@@ -284,10 +286,10 @@ class Attempts(Generic[C]):
         # reported as "outcome unknown" (rule known-outcomes).
         if not self._maybe_applied or not has_writes(self._message):
             return reply
-        if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
+        if isinstance(reply, Refused) and reply.code not in REFUSED_EVERYWHERE:
             return Refused(Code.UNKNOWN, reply.text)
         if isinstance(reply, PutDone | ExactDone):
-            uncertain = [f.index for f in reply.failures if f.code not in ALWAYS_REFUSED]
+            uncertain = [f.index for f in reply.failures if f.code not in REFUSED_EVERYWHERE]
             return mark_unknown(reply, uncertain)
         return reply
 

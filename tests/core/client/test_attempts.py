@@ -206,6 +206,20 @@ def test_newly_found_coordinator_is_tried_if_the_first_is_silent() -> None:
     assert attempts.on_silence("c1", ["c2", "c1"]) == [Attempt("c2", PUT_AGAIN)]
 
 
+def test_write_is_not_reported_as_invalid_if_an_earlier_attempt_may_have_been_applied() -> None:
+    """An older release refuses an `update` that keeps an expiry, which is then sent anew."""
+    failed = PutDone([None], (Failure(0, Code.BAD_REQUEST, 2, 0),))
+    unknown = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 0),))
+    for message, reply, end in (
+        (EXACT, Refused(Code.BAD_REQUEST, "TTL"), Refused(Code.UNKNOWN, "TTL")),
+        (PUT, failed, unknown),
+    ):
+        attempts = Attempts(message, ["c1", "c2"])
+        attempts.start()
+        attempts.on_failure(True)
+        assert attempts.on_reply(reply) == [Answered(end)]
+
+
 def test_put_whose_retry_failed_still_waits_for_the_slow_first_coordinator() -> None:
     """c2 reaches no quorum, but c1 may only be paused and may still report success."""
     for last, end in ((DONE, DONE), ("late", None), ("lost", None)):
@@ -577,4 +591,4 @@ def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_releas
         Attempt("c2", PUT)
     ]
     assert attempts.on_failure(maybe_applied=True) == [Attempt("c3", PUT)]
-    assert code_of(attempts.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.BAD_REQUEST
+    assert code_of(attempts.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.UNKNOWN
