@@ -73,6 +73,7 @@ class PaxosRound:
     place: KeyRef
     waiting: list[PendingOperation]
     tries: int = 0
+    is_large: bool = False  # a reply with this key's vote was too long, so it ends its request
     results: list[tuple[PendingOperation, Result, int]] = field(default_factory=list)
     applied: list[PendingOperation] = field(default_factory=list)
     content: Content = NO_CONTENT
@@ -185,6 +186,11 @@ class Proposer:
         votes: Iterable[KeyVote | None] = [None] * len(rounds)
         if isinstance(reply, Voted) and len(reply.done) == len(rounds):
             votes = reply.rows()
+        elif isinstance(reply, Refused) and reply.code == Code.TOO_LONG and len(rounds) > 1:
+            # The owner is up, and holds larger values than this node. Retry in separate requests.
+            votes = [KeyVote(False)] * len(rounds)
+            for one in rounds:
+                one.is_large = True
         for one, step, ballot, vote in zip(rounds, steps, request.ballots, votes, strict=True):
             is_current = self._rounds.get(one.place) is one and one.step is step
             if is_current and one.ballot == ballot:
@@ -444,7 +450,7 @@ class Proposer:
                 if size > self._page_bytes:
                     out += self._requests_for_votes(owners, rounds[start:at])
                     start, size = at, 0
-                size += len(one.content.value or b"")
+                size += self._page_bytes + 1 if one.is_large else len(one.content.value or b"")
             out += self._requests_for_votes(owners, rounds[start:])
         return out
 
