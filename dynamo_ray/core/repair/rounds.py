@@ -209,12 +209,14 @@ class RepairSchedule:
     def _due(self, other: _Peer) -> tuple[int, bool] | None:
         turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
         overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
+        follows = other.follows and other.follows[0][1] <= other.last_down_ms
+        back_ms = self._now_ms - other.last_down_ms if follows else 0
         # Whichever is more overdue goes first, so failing partitions cannot starve the others.
-        if other.retries and self._now_ms - other.retries[0][1] >= max(0, overdue_ms):
+        if other.retries and self._now_ms - other.retries[0][1] >= max(back_ms, overdue_ms):
             partition, _, leads = other.retries.popleft()
             return partition, leads
         if overdue_ms >= 0:
             return other.leads.popleft()[0], True
-        if other.follows and other.follows[0][1] <= other.last_down_ms:
+        if follows:
             return other.follows.popleft()[0], False
         return None

@@ -220,3 +220,14 @@ def test_partition_that_keeps_failing_does_not_starve_the_others() -> None:
             schedule.on_end(task, now_ms, False)
             compared.add(task.partition)
     assert compared >= {0, 1}
+
+
+def test_partition_that_keeps_failing_does_not_starve_the_comparisons_after_an_outage() -> None:
+    schedule, compared = rounds(), set[int]()
+    schedule.on_tick(1, frozenset({B, C}))
+    for now_ms in range(QUIET_MS, 1_000_000, 2 * AGAIN_MS):  # a retry is due at every turn
+        schedule.on_tick(now_ms, frozenset({C}))
+        if task := schedule.next():
+            schedule.on_end(task, now_ms, False)
+            compared.add(task.partition)
+    assert compared == {0, 1, 2, 3}
