@@ -371,12 +371,14 @@ class Node:
         answers = self._release() if self._answers_at_once else []
         failed = [reply for reply in self._waiting if reply.after > self._appended]
         self._waiting = [reply for reply in self._waiting if reply.after <= self._appended]
+        # Roll back first: a refusal to this node itself can cause a new request at once.
+        renewal = self.replica.on_append_failed(self._appended)
         end = READ_ONLY if cut_back else OUTCOME_UNKNOWN
         for reply in failed:
             message = reply.message
             refusal = AllRefused(message.calls, end) if isinstance(message, Frames) else end
             self._answer(reply.to, refusal, answers)
-        return answers + self._perform(self.replica.on_append_failed(self._appended))
+        return answers + self._perform(renewal)
 
     def on_incarnation(self, incarnation: bytes) -> None:
         self._refuses_copies = False
