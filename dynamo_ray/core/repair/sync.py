@@ -41,7 +41,7 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.versions.version import HASH_BYTES, digest, has_value
+from dynamo_ray.core.versions.version import HASH_BYTES, PAYLOAD_AT, digest, has_value
 
 
 @dataclass(slots=True)
@@ -243,10 +243,12 @@ class AntiEntropy:
         return self.advance()
 
     def _skip_new_keys(self, current: Comparison) -> None:
-        """Drop the values that a full node lacks. A pull cannot tell them from tombstones."""
+        """Drop the values that a full node lacks. A pull recognises tombstones only by size."""
         held = self._replica.maps[current.task.partition]
         if self._replica.node in current.full:
-            current.pull = [(key, size) for key, size in current.pull if key in held]
+            current.pull = [
+                (key, size) for key, size in current.pull if key in held or size <= PAYLOAD_AT
+            ]
         if current.task.node in current.full:
             current.push = [
                 (key, theirs)

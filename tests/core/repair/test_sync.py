@@ -49,7 +49,7 @@ class World:
         self.nodes: dict[bytes, Node] = {}
         self.sent: list[tuple[bytes, Any]] = []
         self.lost: type[Any] | None = None
-        self.now_ms = 0
+        self.now_ms = self.failing_appends = 0
         for node, of in held.items():
             replica = Replica(node, settings, [of], frozenset({0}))
             self.nodes[node] = Node(replica, settings, placement(ring, settings))
@@ -63,7 +63,12 @@ class World:
         todo = deque((node, effect) for effect in out)
         while todo:
             at, effect = todo.popleft()
-            if isinstance(effect, Persist):
+            if isinstance(effect, Persist) and self.failing_appends:
+                self.failing_appends -= 1
+                out = self.nodes[at].on_append_failed()
+                todo += [(at, one) for one in out if not isinstance(one, Renew)]
+                self.nodes[at].on_incarnation(incarnation(2))
+            elif isinstance(effect, Persist):
                 todo += [(at, one) for one in self.nodes[at].on_appended(effect.position)]
             elif isinstance(effect, SendToPeer):
                 todo += [(at, one) for one in self._send(at, effect)]
@@ -326,14 +331,25 @@ def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes
     assert len({key for keys in offered for key in keys}) == syncs.PAGE_KEYS
 
 
-def test_full_peer_gets_the_tombstones_of_keys_that_it_lacks() -> None:
+@pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
+def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes) -> None:
     deleted = state(version(dot("a", 1), None))
     held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": deleted}
-    world = pair(held, {})
-    world.nodes[B].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    world = pair({}, held) if full == A else pair(held, {})
+    world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
     for _ in range(20):
+        world.nodes[B].replica.forest.on_tick()
         world.tick(A, 100)
-    assert world.held(B) == {b"last": deleted}
+    assert world.held(full) == {b"last": deleted}
+
+
+def test_comparisons_continue_after_a_pulled_page_with_a_tombstone_could_not_be_logged() -> None:
+    held = {b"deleted": state(version(dot("a", 1), None)), b"k": OLD}
+    world = pair({}, dict(held))
+    world.failing_appends = 1
+    for _ in range(5):
+        world.tick(A)
+    assert world.held(A) == held
 
 
 def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> None:
