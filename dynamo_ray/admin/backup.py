@@ -7,6 +7,7 @@ key is saved as it was at some moment during the backup. admin/restore.py restor
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
@@ -24,7 +25,7 @@ from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import MissingFileError, NewerFormatError, StorageError
-from dynamo_ray.storage.locations import open_location
+from dynamo_ray.storage.locations import RemoteFolder, open_location
 from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4
@@ -62,8 +63,7 @@ async def create(
     with _converting_errors():
         folder = await asyncio.to_thread(open_location, where, new=True)
         async with open_reader(session, credentials) as reader:
-            stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
-            name = archive.unused_name(folder, reader.config.name, stamp)
+            name = await asyncio.to_thread(_new_name, folder, reader.config.name)
             created_ms = runtime.wall_ms()
             new = await asyncio.to_thread(BackupWriter, folder, name)
             values = Values(session) if exact else None
@@ -71,6 +71,22 @@ async def create(
             await writing.run()
             origin = _origin(reader, created_ms, version)
         return await asyncio.to_thread(new.finish, origin, sorted(writing.lost), not exact)
+
+
+def _new_name(folder: Folder, cluster: str) -> str:
+    """Return a name for a new backup, which one that begins at the same time does not get."""
+    while True:
+        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
+        if isinstance(folder, RemoteFolder):  # it has no exclusive creation
+            return f"{cluster}-{stamp}-{runtime.rng().randrange(10_000):04}"
+        name = archive.unused_name(folder, cluster, stamp)
+        try:
+            os.mkdir(os.path.join(folder.name, name), 0o700)
+        except FileExistsError:
+            continue
+        except OSError:  # BackupWriter reports it
+            pass
+        return name
 
 
 def listing(where: str) -> list[Listed]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pyarrow import fs
 
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.backup import create, listing, opened, verify
@@ -29,6 +30,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.node.requests import check_envelope
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
+from dynamo_ray.storage.locations import RemoteFolder
 from tests.support.loopback import Loopback, run
 
 SMALL = Settings(partitions=8)
@@ -474,6 +476,34 @@ def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: 
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             with pytest.raises(BackupError):
                 await back_up(cluster, tmp_path / "file")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_backups_that_begin_at_the_same_time_get_different_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_remote: bool
+) -> None:
+    place = tmp_path / "backups"
+    if is_remote:
+        folder = RemoteFolder(fs.LocalFileSystem(), str(place), "remote")
+        monkeypatch.setattr(backups, "open_location", lambda *given, **more: folder)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            await (await cluster.connect()).put("k", b"v", w=3)
+            writer, rival = backups.BackupWriter, []
+
+            def overtaken(folder: Any, name: str) -> Any:
+                monkeypatch.setattr(backups, "BackupWriter", writer)
+                rival.append(runtime.call_in_loop(back_up(cluster, place), loop))
+                return writer(folder, name)
+
+            loop = asyncio.get_running_loop()
+            monkeypatch.setattr(backups.time, "gmtime", lambda _, now=backups.time.gmtime(): now)
+            monkeypatch.setattr(backups, "BackupWriter", overtaken)
+            assert [await back_up(cluster, place)] != rival
+            assert [one.state for one in listing(str(place))] == ["whole", "whole"]
 
     run(scenario())
 
