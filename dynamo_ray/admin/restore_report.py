@@ -16,11 +16,11 @@ NO_EXACT_KEYS = (
 
 
 def lacking_in(backup: Backup) -> str:
-    """Return a sentence on the data that a backup is known to lack, or "" if it is complete."""
+    """Return a sentence on the data that a backup may lack, or "" if it is complete."""
     if backup.exact_skipped:
         what = "was made without exact keys"
     elif backup.exact_lost:
-        what = f"lacks the exact keys of {len(backup.exact_lost):,} of its partitions"
+        what = f"may lack exact keys of {len(backup.exact_lost):,} of its partitions"
     else:
         return ""
     return f"the backup {what}, so those are not restored; if you need them, use another backup"
@@ -125,7 +125,7 @@ class RestoreResult:
     ordinary: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
     shared: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
     lacking: str = field(default="", compare=False)
-    """A warning if the backup lacks exact keys, which no count includes. Otherwise empty."""
+    """A warning if the backup may lack exact keys, which no count includes. Otherwise empty."""
 
     @property
     def selected(self) -> int:

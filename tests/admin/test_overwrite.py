@@ -463,7 +463,8 @@ def test_restore_warns_if_the_backup_lacks_linearizable_keys(run_scenario: Any) 
         await site.back_up()
         rewrite_manifest(site.where, exact_lost=[0])
         for overwrite in (False, True):
-            assert "of 1 of its partitions" in (await site.restore(overwrite=overwrite)).advice()
+            advice = (await site.restore(overwrite=overwrite)).advice()
+            assert "may lack exact keys of 1 of its partitions" in advice
 
     run_scenario(scenario)
 
