@@ -73,11 +73,14 @@ groups:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has {{ $value }} partitions that may be incomplete"
           runbook: "docs/operating/repair.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
       - alert: DynamoCopiesNotCompared
-        expr: dynamo_repair_age_seconds > 3600
+        # A node reports no age while a comparison fails, or before it has made all of them once.
+        expr: >-
+          dynamo_owned_partitions and dynamo_owned_partitions offset 1h
+          unless last_over_time(dynamo_repair_age_seconds[1h]) <= 3600
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has not compared all copies for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has not compared all copies for over an hour"
           runbook: "docs/operating/repair.md, section Replica repair."
       - alert: DynamoMemberBusy
         expr: rate(dynamo_loop_busy_seconds_total[5m]) - rate(dynamo_loop_starved_seconds_total[5m]) > 0.8

@@ -166,3 +166,26 @@ tests:
             exp_annotations:
               summary: "n1 of cluster c has more than 80 % of its memory in use"
               runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+  - name: the comparisons of n1 fail, n2 has not compared for long, n3 is well, n4 has just joined
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_owned_partitions{cluster="c",member="n1"}', values: '8x100'}
+      - {series: 'dynamo_owned_partitions{cluster="c",member="n2"}', values: '8x100'}
+      - {series: 'dynamo_owned_partitions{cluster="c",member="n3"}', values: '8x100'}
+      - {series: 'dynamo_owned_partitions{cluster="c",member="n4"}', values: '_x60 8x40'}
+      - {series: 'dynamo_repair_age_seconds{cluster="c",member="n1"}', values: '30x5 stale'}
+      - {series: 'dynamo_repair_age_seconds{cluster="c",member="n2"}', values: '0+60x100'}
+      - {series: 'dynamo_repair_age_seconds{cluster="c",member="n3"}', values: '30x100'}
+    alert_rule_test:
+      - {eval_time: 50m, alertname: DynamoCopiesNotCompared, exp_alerts: []}
+      - eval_time: 90m
+        alertname: DynamoCopiesNotCompared
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, severity: ticket}
+            exp_annotations:
+              summary: "n1 of cluster c has not compared all copies for over an hour"
+              runbook: "docs/operating/repair.md, section Replica repair."
+          - exp_labels: {cluster: c, member: n2, severity: ticket}
+            exp_annotations:
+              summary: "n2 of cluster c has not compared all copies for over an hour"
+              runbook: "docs/operating/repair.md, section Replica repair."
