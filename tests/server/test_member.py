@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.server.coordinator.server import open_coordinator
 from dynamo_ray.server.member import Member
 from tests.support.loopback import HOST, Loopback, run, until
@@ -128,13 +129,15 @@ def test_coordinator_overrides_the_different_old_records_of_several_nodes(tmp_pa
             await cluster.kill_coordinator("c1")
             await cluster.start_coordinator("c1")
             await asyncio.sleep(4)
+            nodes = View().with_records(cluster.nodes["n2"].view.nodes().values())
             await cluster.kill_all()
             set_clock_back()
-            await cluster.start_node("n1", first_start=False)
-            server = await cluster.start_coordinator("c1")
-            await asyncio.sleep(2)
-            for name in ("n2", "n3"):
+            # It joins before any node is up, so it learns both old records only afterwards.
+            server = await open_coordinator(cluster.config, cluster.secrets, "c1", HOST, nodes)
+            cluster.coordinators["c1"] = server
+            for name in ("n1", "n2", "n3"):
                 await cluster.start_node(name, first_start=False)
+                await asyncio.sleep(2)
             await published(cluster, server)
 
     run(scenario())
