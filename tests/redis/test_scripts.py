@@ -19,6 +19,7 @@ from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.lua import runner, workers
 from dynamo_ray.redis.lua.messages import NO_MEMORY_EXIT
+from dynamo_ray.redis.lua.values import MAX_PROCESS_BYTES
 
 
 def new_budget():
@@ -100,6 +101,13 @@ def test_endless_script_uses_up_a_shared_execution_budget_so_the_next_script_is_
 def test_garbage_of_earlier_scripts_does_not_count_toward_the_memory_limit(evaluate):
     source = "local t = {} for i = 1, 40 do t[i] = ('x'):rep(1000):rep(1000 + i) end return #t"
     assert [evaluate(source) for _ in range(3)] == [40] * 3
+
+
+@pytest.mark.extended
+def test_failed_commands_of_earlier_scripts_leave_no_values_in_the_workers_memory(evaluate):
+    cell = Cell(b"k", Limits(), 1000, b"x" * 2**24, 1)
+    for _ in range(MAX_PROCESS_BYTES // cell.size):
+        assert evaluate("redis.pcall('incr', KEYS[1]) return 1", cell) == 1
 
 
 def test_redis_calls_in_a_lua_script_need_no_round_trip_to_the_coordinator(evaluate, monkeypatch):

@@ -123,7 +123,8 @@ class Interpreter:
             self._stop = _refused(stop) if isinstance(stop, Refusal) else (Exit.NEEDS_READ, None)
             return None
         except CommandError as error:
-            reply = error
+            # Stored in `reply`, it would form a cycle that keeps the key's value in memory.
+            return self._values.from_reply(error)
         if type(reply) is list and size_of(reply, MAX_MEMORY_BYTES) > MAX_MEMORY_BYTES:
             raise MemoryError
         return self._values.from_reply(reply)
