@@ -226,6 +226,10 @@ def test_script_memory_is_limited_even_without_the_kernels_limit():
         assert peak * (1 if sys.platform == "darwin" else 1024) < 300 * 2**20
 
 
+def test_unpack_takes_its_bounds_as_text_as_they_come_in_argv(evaluate):
+    assert evaluate("return {unpack({7, 8, 9}, '2', '2')}") == [8]
+
+
 def test_time_in_a_script_follows_the_coordinators_clock(evaluate, monkeypatch):
     monkeypatch.setattr(runner.runtime, "wall_s", lambda: 0.0)
     assert int(evaluate("return redis.call('time')[1]")) < 86_400

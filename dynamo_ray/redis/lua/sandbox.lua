@@ -117,7 +117,7 @@ local globals = {
   -- The built-in xpcall would run its handler also for an error that stops the script.
   xpcall = function(body, handler) return finish_xpcall(handler, pcall(body)) end,
   unpack = function(list, first, last)
-    first, last = first or 1, last or #list
+    first, last = tonumber(first or 1), tonumber(last or #list)
     if not (last - first < MAX_UNPACKED and first > -2^30 and last < 2^30) then
       error("too many results to unpack", 2)
     end
