@@ -193,13 +193,23 @@ class _Builder:
         else:
             return None
         self._named.append(((kind, args), record))
-        self.reads_back |= hasattr(kind, "__post_init__") or hasattr(kind, "__pydantic_validator__")
+        self.reads_back |= _may_change_fields(kind, hints)
         variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
         model = kind if isinstance(record, records.Model) else None
         for name, hint in hints.items():
             scope = _Scope(f"{_name(kind)}.{name}", variables, model)
             record.fields[name] = self.build(hint, scope)
         return record
+
+
+def _may_change_fields(kind: Any, names: abc.Iterable[str]) -> bool:
+    """Return whether creating an instance of a record class may check or change its fields."""
+    return (
+        hasattr(kind, "__post_init__")
+        or hasattr(kind, "__pydantic_validator__")
+        or (issubclass(kind, tuple) and "_fields" not in vars(kind))  # it may override __new__
+        or any(isinstance(getattr(kind, name, None), property) for name in names)
+    )
 
 
 def _hints(kind: Any) -> dict[str, Any]:

@@ -181,6 +181,16 @@ Twin = make_dataclass("Twin", [("name", str)])
 Hashed = create_model("Hashed", text=Annotated[str, pydantic.AfterValidator(lambda s: s + "#")])
 
 
+class Flipped(Point):
+    def __new__(cls, x: float, y: float) -> Flipped:
+        return super().__new__(cls, y, x)
+
+
+@dataclass
+class Price:
+    cents: int = property(lambda self: self._cents, lambda self, n: setattr(self, "_cents", 9 * n))
+
+
 @pytest.mark.parametrize(
     "kind, value, message",
     [
@@ -189,6 +199,8 @@ Hashed = create_model("Hashed", text=Annotated[str, pydantic.AfterValidator(lamb
         (Size | str, "s", "read back as Size"),
         (str | Size, Size.SMALL, "read back as str"),
         (Hashed, Hashed(text="a"), "read back changed"),
+        (Flipped, Flipped(1, 2), "read back changed"),
+        (Price, Price(1), "read back changed"),
         (User, User(password="secret"), "read back changed"),
         (float, 2**60 + 1, "exactly"),
     ],
