@@ -86,19 +86,30 @@ class Dataclass(Instance):
 class Model(Instance):
     """Converts a pydantic model to and from a dict of its fields, ignoring aliases/serializers."""
 
+    may_hold_typed_dict = False
+
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__
         if storing:
             stored = self._store(value, getattr(value, "model_extra", None) or {})
             return stored["root"] if is_root else stored
         if is_root:
-            return construct(self.kind, self.fields["root"].convert(value, False))
+            return self._validated(self.fields["root"].convert(value, False))
         fields = super().convert(value, False)
         if self.kind.model_config.get("extra") is None:
             for name in fields:
                 if name not in self.fields:
                     raise self._unknown_field(name, 'extra="allow" to its model_config')
-        return construct(self.kind.model_validate, fields, by_name=True, by_alias=False)
+        return self._validated(fields, by_name=True, by_alias=False)
+
+    def _validated(self, value: Any, **options: bool) -> Any:
+        if not self.may_hold_typed_dict or self.kind.model_config.get("extra"):
+            return construct(self.kind.model_validate, value, **options)
+        # By default, pydantic would drop the unknown fields of a TypedDict.
+        made = construct(self.kind.model_validate, value, extra="allow", **options)
+        if made.model_extra is not None:
+            object.__setattr__(made, "__pydantic_extra__", None)
+        return made
 
 
 @dataclass

@@ -199,6 +199,8 @@ class _Builder:
         for name, hint in hints.items():
             scope = _Scope(f"{_name(kind)}.{name}", variables, model)
             record.fields[name] = self.build(hint, scope)
+        if isinstance(record, records.Model):
+            record.may_hold_typed_dict = any(type(one) is records.Record for _, one in self._named)
         return record
 
 

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Ty
 import numpy as np
 import pydantic
 import pytest
+import typing_extensions
 from hypothesis import given, seed
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -242,6 +243,15 @@ def test_older_type_preserves_unknown_fields_when_it_rewrites_a_value(
 ) -> None:
     rewritten = codec(old).encode(rename(codec(old).decode(NEWER)))
     assert codec(Item).decode(rewritten) == Item("b", Size.SMALL)
+
+
+def test_typed_dict_in_a_model_preserves_unknown_fields() -> None:
+    items = list[typing_extensions.TypedDict("Old", {"name": str})]
+    model, newer = create_model("Shelf", items=items), [{"name": "a", "size": "s"}]
+    for kind, stored in (model, {"items": newer}), (pydantic.RootModel[items], newer):
+        old = codec(kind)
+        assert OBJECTS.decode(old.encode(old.decode(OBJECTS.encode(stored)))) == stored
+    assert round_trip(model, model(items=[])).model_extra is None
 
 
 @pytest.mark.parametrize(
