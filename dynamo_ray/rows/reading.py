@@ -97,6 +97,7 @@ class TableBuilder:
 
     def _key_cell(self, name: str, part: bytes) -> Any:
         kind = self.given.get(name) or self.recorded.get(name, NULL)
+        kind = kind[1] if kind[0] == "dictionary" else kind
         cell: bytes | str = part
         with suppress(*MISMATCH):
             if kind[0] not in BYTES:

@@ -323,3 +323,13 @@ def test_sibling_resolver_of_read_dataset_receives_decoded_rows(store: Store) ->
 def test_date_in_the_key_column_is_stored_as_an_iso_date_string(store: Store) -> None:
     store.write({"day": [DAY], "x": [0.5]}, key=None, columns=("day", "x"), codec="json")
     assert store.stored() == {"2026-03-04": b"0.5"}
+
+
+def test_categorical_binary_key_is_restored_for_a_class_that_lacks_it(store: Store) -> None:
+    @dataclass
+    class Count:
+        n: int
+
+    store.write({"id": pa.array([b"abcd"]).dictionary_encode(), "n": [1]}, codec=Count)
+    (table,) = dynamo_ray.read_dataset(**store._options, codec=Count)
+    assert table.to_pylist() == [{"id": b"abcd", "n": 1}]
