@@ -323,9 +323,8 @@ class CoordinatorActor(MemberActor):
     async def _open(self) -> Member:
         view = self._view()
         if _was_restarted():
-            view = merge_views(
-                view, await asyncio.to_thread(current_view, self.config.name) or view
-            )
+            known = await asyncio.to_thread(current_view, self.config.name)
+            view = merge_views(view, known or View())
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name
         server = await open_coordinator(
