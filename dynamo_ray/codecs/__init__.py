@@ -10,6 +10,7 @@ codec is therefore never guessed from stored bytes; a program always selects it.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Number
@@ -45,20 +46,19 @@ class Codec(NamedTuple, Generic[T]):
 def _bytes_encode(value: Any) -> bytes:
     if not _is_bytes(value):
         raise WrongTypeError(f"the value must be bytes, not {type(value).__name__}")
-    return bytes(value)
+    return bytes(value) if hasattr(value, "__bytes__") else memoryview(value).tobytes()
 
 
 def _is_bytes(value: Any) -> bool:
-    # Numbers and lists are excluded: bytes(5) and bytes([5]) succeed, but do not copy the value.
     return not isinstance(value, Number) and (hasattr(value, "__bytes__") or _has_buffer(value))
 
 
 def _has_buffer(value: Any) -> bool:
     try:
-        memoryview(value).release()
-    except TypeError:
+        with memoryview(value) as view:  # an array of objects holds only their addresses
+            return "O" not in re.sub(":[^:]*:", "", view.format)
+    except (TypeError, ValueError):
         return False
-    return True
 
 
 def _utf8_encode(value: str) -> bytes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from dynamo_ray.codecs import objects
 from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wrong_type
@@ -121,8 +121,33 @@ class PydanticField(Converter):
     def convert(self, value: Any, storing: bool) -> Any:
         valid = construct(self.adapter.validate_python, value)
         if not storing:
+            if isinstance(value, list | dict):
+                self._refuse_dropped_fields(value, valid)
             return valid
         with suppress(TypeError):
             objects.encode(value)
             return value
         return construct(self.adapter.dump_python, valid, mode="json")
+
+    def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:
+        """Raise MismatchError if pydantic has dropped a field of `stored` to make `valid`."""
+        try:
+            self.adapter.validate_python(stored, extra="forbid")
+        except ValueError as error:
+            for one in cast(Any, error).errors():
+                *path, name = one["loc"] or ("",)
+                is_unknown = one["type"] in ("extra_forbidden", "unexpected_keyword_argument")
+                if is_unknown and not _has_rule_for_extra(valid, path):
+                    raise MismatchError(
+                        f"holds the unknown field {name!r:.60}, which a write would erase; add"
+                        ' that field, or use a model with extra="allow"'
+                    ) from None
+
+
+def _has_rule_for_extra(value: Any, path: list[Any]) -> bool:
+    """Return whether the class at `path` within `value` says what to do with unknown fields."""
+    for step in path:
+        with suppress(LookupError, AttributeError, TypeError):  # a union adds its member's name
+            value = value[step] if hasattr(value, "__getitem__") else getattr(value, step)
+    config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})
+    return bool(config.get("extra"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import pickle
 import subprocess
 import sys
@@ -296,3 +297,32 @@ def test_custom_codec_is_validated() -> None:
     assert codec(own) is own and pickle.loads(pickle.dumps(own)) == own
     with pytest.raises(WrongTypeError, match="must return bytes, not str"):
         codec(SimpleNamespace(encode=str, decode=int)).encode(1)
+
+
+@pytest.mark.parametrize("extra", [None, "allow", "ignore"])
+@pytest.mark.parametrize("is_deque", [True, False])
+def test_model_in_a_container_of_pydantic_never_drops_a_field_silently(extra, is_deque) -> None:
+    item = create_model("Old", name=str, __config__={"extra": extra} if extra else {})
+    kind = collections.deque[item] if is_deque else collections.OrderedDict[str, item]
+    old = codec(create_model("Shelf", items=kind))
+
+    def stored(**fields):
+        return {"items": [fields] if is_deque else {"k": fields}}
+
+    def rewritten(value):
+        return OBJECTS.decode(old.encode(old.decode(OBJECTS.encode(value))))
+
+    known, newer = stored(name="a"), stored(name="a", size=1)
+    assert rewritten(known) == known
+    if extra is None:
+        with pytest.raises(Exception, match="unknown field 'size', which a write would erase"):
+            old.decode(OBJECTS.encode(newer))
+    else:
+        assert rewritten(newer) == (newer if extra == "allow" else known)
+
+
+def test_bytes_codec_stores_the_contents_of_an_array_or_refuses_it() -> None:
+    assert codec(bytes).encode(np.array(5, dtype="<i2")) == b"\x05\x00"
+    assert codec(bytes).encode(np.zeros(1, dtype=[("O", "u1")])) == b"\x00"
+    with pytest.raises(WrongTypeError, match="must be bytes"):
+        codec(bytes).encode(np.array(["text"], dtype=object))
