@@ -406,6 +406,26 @@ def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until
     asyncio.run(scenario())
 
 
+@compiled
+@pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
+@pytest.mark.parametrize("pause_s", [0.5, 3.5, 4.5, 3600])
+def test_copies_of_a_put_expire_in_time_even_if_the_coordinator_was_suspended(
+    clock: Clock, with_fast_path: bool, pause_s: float
+) -> None:
+    """A later copy could revive a key whose tombstone has been removed."""
+
+    async def scenario() -> None:
+        cluster = Cluster(clock, with_fast_path)
+        cluster.ask(0, ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO), 1.0)
+        end_ms = 1000 * (clock.now + 1.0 + 2 * SETTINGS.times.linger_s)
+        clock.now += pause_s
+        cluster.pass_on([0], "")  # the reply to the mint is read before the next tick
+        assert len(cluster.waiting) == (2 if 1000 * clock.now < end_ms else 0)
+        assert max(cluster.expiries) <= end_ms
+
+    asyncio.run(scenario())
+
+
 def overwritten(clock: Clock, with_fast_path: bool) -> Any:
     """Overwrite a key while its first owner is slow, and return the values that remain."""
     begin = clock.now = NOW_MS / 1000

@@ -79,7 +79,7 @@ static bool send_mint(Coordinator *coord, Group *group) {
 
 bool send_merges(Coordinator *coord, Group *group) {
     const Route *route = group->route;
-    double timeout_s = Py_MAX(0, group->req->deadline - coord->now) + coord->linger_s;
+    double timeout_s = group->req->deadline - coord->now + coord->linger_s;
     Slice columns = {NULL, 0}; /* encoded for the first node, and copied for the others */
     for (uint32_t i = 1; i < route->copies; i++) {
         Peer *peer = &coord->peers[route->nodes[i]];

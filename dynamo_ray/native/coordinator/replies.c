@@ -14,6 +14,8 @@ bool save_reply(Group *group, Slice payload) {
 }
 
 static int on_minted(Coordinator *coord, Group *group, Reader *reader, Slice payload) {
+    /* Rule joint-removal: the slow path limits when late copies may still take effect. */
+    if (coord->now > group->req->deadline) return 0;
     if (read_array(reader) != group->count) return 0;
     for (size_t i = 0; i < group->count; i++) {
         Slice state = read_bytes(reader);
