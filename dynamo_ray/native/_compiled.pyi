@@ -285,6 +285,7 @@ class Sender:
     default_s: float
     extended_s: float
     min_timeout_s: float
+    max_bytes: int
     def __init__(
         self,
         connection: object,

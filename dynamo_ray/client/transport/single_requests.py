@@ -162,6 +162,8 @@ class SingleRequests:
             partial(self._fall_back, connection),
         )
         sender.min_timeout_s = MIN_TIMEOUT_S
+        # A coordinator closes the connection if a frame exceeds its limit.
+        sender.max_bytes = connection.max_frame_bytes // 2
         connection.interceptor = sender
         return sender
 

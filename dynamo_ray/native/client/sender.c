@@ -151,10 +151,19 @@ static uint64_t kind_of(PyObject *row, bool is_exact) {
     return is_exact ? CLIENT_EXACT : CLIENT_GET;
 }
 
+static Py_ssize_t bytes_in(PyObject *row) {
+    Py_ssize_t size = 0;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(row); i++) {
+        PyObject *item = PyTuple_GET_ITEM(row, i);
+        if (PyBytes_CheckExact(item)) size += PyBytes_GET_SIZE(item);
+    }
+    return size;
+}
+
 int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
                    Operation *operation) {
     uint64_t kind = kind_of(row, is_exact);
-    if (kind == 0) return 0;
+    if (kind == 0 || bytes_in(row) > sender->max_bytes) return 0;
     PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 2
                             ? PyTuple_GET_ITEM(options, 1)
                             : Py_None;
@@ -353,7 +362,9 @@ static PyObject *sender_latencies(Sender *sender, PyObject *Py_UNUSED(unused)) {
 
 static PyObject *sender_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     Sender *sender = (Sender *)PyType_GenericNew(type, args, kwargs);
-    if (sender != NULL) sender->wake[0] = sender->wake[1] = -1;
+    if (sender == NULL) return NULL;
+    sender->wake[0] = sender->wake[1] = -1;
+    sender->max_bytes = PY_SSIZE_T_MAX;
     return (PyObject *)sender;
 }
 
@@ -452,6 +463,8 @@ static PyMemberDef sender_members[] = {
      "The time-out that is sent for operations with the default time-out."},
     {"min_timeout_s", T_DOUBLE, offsetof(Sender, min_timeout_s), 0,
      "Operations with a time-out below this take the slow path."},
+    {"max_bytes", T_PYSSIZET, offsetof(Sender, max_bytes), 0,
+     "Operations with more bytes than this take the slow path."},
     {NULL, 0, 0, 0, NULL},
 };
 

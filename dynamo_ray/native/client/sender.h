@@ -35,6 +35,7 @@ typedef struct {
     PyObject *on_first, *on_fallback;    /* callbacks for the first use and for an unusual reply */
     double default_s, extended_s;        /* the default time-out, and the one sent in its place */
     double min_timeout_s;                /* operations with a shorter time-out take the slow path */
+    Py_ssize_t max_bytes;                /* so do operations with more bytes */
     char is_open;                        /* false while operations must take the slow path */
     char is_pipelined;                   /* true if several operations may be in flight */
     char in_order;                       /* always false: replies may be processed in any order */

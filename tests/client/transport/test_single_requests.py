@@ -38,7 +38,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError
+from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.native import module
 from dynamo_ray.server.coordinator import embedded_restarts
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
@@ -179,6 +179,22 @@ def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
             one.answer = lambda message: PutDone([None], [Failure(0, Code.KEY_SIZE, 8, 9)])
             with pytest.raises(KeyTooLargeError):
                 await client.put("key", b"value")
+
+    run_scenario(scenario)
+
+
+@needs_fast_path
+@ways
+def test_operation_above_the_frame_limit_is_refused_and_keeps_the_connection(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            connection = one_connection(client)
+            too_long = bytes(connection.max_frame_bytes)
+            with pytest.raises(ValueTooLargeError):
+                await client.put("key", too_long)
+            with pytest.raises(KeyTooLargeError):
+                await client.get(too_long)
+            assert connection.connected and not one.asked
 
     run_scenario(scenario)
 
