@@ -112,7 +112,7 @@ class CompiledNode:
             node.replica.maps,
             FastResults,
             mint_ms,
-            limits.batch_bytes,
+            min(limits.batch_bytes, limits.frame_bytes // 2),  # a reply must fit into a frame
             limits.siblings,
             limits.sibling_bytes,
         )

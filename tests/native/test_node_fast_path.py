@@ -20,7 +20,7 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of
@@ -361,6 +361,19 @@ def test_fast_path_declines_requests_once_its_reply_buffer_is_full() -> None:
     assert taken == [True] * 198 + [False] * 302
     answers, requests, *_ = node.fast_path.end()
     assert len(FrameReader().feed(answers)) == len(requests) == 198
+
+
+@compiled
+def test_fast_path_declines_a_fetch_whose_reply_would_exceed_the_frame_limit() -> None:
+    """The coordinator would close the connection. The slow path refuses the fetch instead."""
+    limits = Limits(value_bytes=1 << 15, sibling_bytes=1 << 16, frame_bytes=1 << 17)
+    node = Served(with_fast_path=True)
+    keys, partitions = of_one_route(5)
+    node.ask(frame_of(1, mint_of(keys, partitions, bytes(30_000))))
+    fast_path = compiled_node(node.node, replace(SETTINGS, limits=limits))
+    fast_path.begin(RING, NOW_MS, WALL_MS)
+    assert not fast_path.take(frame_of(3, Fetch(keys, partitions))[HEADER_BYTES:])
+    assert fast_path.take(frame_of(5, Fetch(keys[:1], partitions[:1]))[HEADER_BYTES:])
 
 
 @compiled
