@@ -25,6 +25,14 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value }} partitions have too few owners up for a read quorum"
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: start the nodes that are down. If a node is permanently lost, see docs/operating/nodes.md."
+      - alert: DynamoCoordinatorsDown
+        # Only coordinators count failed requests, so no other rule would page.
+        expr: max by (cluster) (dynamo_member_up{role="coordinator"}) == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "All coordinators of cluster {{ $labels.cluster }} are down"
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoNobodyAnswers
         expr: >-
           count by (cluster) (last_over_time(dynamo_member_up[1d])) unless count by (cluster) (dynamo_member_up)

@@ -84,6 +84,21 @@ tests:
             exp_annotations:
               summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
               runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
+  - name: one coordinator stops, and later the other
+    interval: 15s
+    input_series:
+      - {series: 'dynamo_member_up{cluster="c",member="c1",role="coordinator"}', values: '0x80'}
+      - {series: 'dynamo_member_up{cluster="c",member="c2",role="coordinator"}', values: '1x40 0x40'}
+      - {series: 'dynamo_member_up{cluster="c",member="n1",role="node"}', values: '1x80'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: DynamoCoordinatorsDown, exp_alerts: []}
+      - eval_time: 15m
+        alertname: DynamoCoordinatorsDown
+        exp_alerts:
+          - exp_labels: {cluster: c, severity: page}
+            exp_annotations:
+              summary: "All coordinators of cluster c are down"
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: no metrics were ever scraped
     interval: 15s
     input_series: []
