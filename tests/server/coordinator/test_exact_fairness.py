@@ -32,7 +32,7 @@ def test_client_with_many_linearizable_requests_does_not_get_other_clients_refus
                 keys, [int(Kind.GET)] * MANY, nothing, nothing, zeros, [b""] * MANY
             )
             for _ in range(100):
-                busy.ask(message, 10, answers.append)
+                busy.ask(message, 10, answers.append, lambda _: True)
             await until(lambda: server.exact_requests.in_flight >= 40)
             assert (await asyncio.wait_for(other.exact.put("key", b"v"), 5)).version == 1
             ends = {tuple(row[:2]): row[2] for row in server.metrics()["dynamo_operations_total"]}
