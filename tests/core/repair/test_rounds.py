@@ -231,3 +231,15 @@ def test_partition_that_keeps_failing_does_not_starve_the_comparisons_after_an_o
             schedule.on_end(task, now_ms, False)
             compared.add(task.partition)
     assert compared == {0, 1, 2, 3}
+
+
+def test_failed_comparison_is_retried_although_the_node_never_catches_up_after_an_outage() -> None:
+    schedule, compared = rounds(), list[int]()
+    schedule.on_tick(1, frozenset({B, C}))
+    for turn in range(1, 40):  # a round is overdue at every turn
+        now_ms = QUIET_MS + turn * 2 * schedule._repair_ms
+        schedule.on_tick(now_ms, frozenset({C}))
+        if task := schedule.next():
+            schedule.on_end(task, now_ms, bool(compared))
+            compared.append(task.partition)
+    assert compared.count(compared[0]) > 1
