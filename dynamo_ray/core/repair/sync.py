@@ -41,7 +41,7 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.versions.version import HASH_BYTES, PAYLOAD_AT, digest, has_value
+from dynamo_ray.core.versions.version import HASH_BYTES, PAYLOAD_AT, WRITER, digest, has_value
 
 
 @dataclass(slots=True)
@@ -247,7 +247,7 @@ class AntiEntropy:
         held = self._replica.maps[current.task.partition]
         if self._replica.node in current.full:
             current.pull = [
-                (key, size) for key, size in current.pull if key in held or size <= PAYLOAD_AT
+                (key, size) for key, size in current.pull if key in held or _may_be_tombstone(size)
             ]
         if current.task.node in current.full:
             current.push = [
@@ -343,3 +343,8 @@ def _is_valid_page(after: bytes, page: Enumerated) -> bool:
     columns = page.keys, page.digests, page.sizes
     leads_on = page.last or len(page.keys) > 0
     return is_ascending(after, page.keys) and leads_on and len(set(map(len, columns))) == 1
+
+
+def _may_be_tombstone(size: int) -> bool:
+    """Return whether a state of `size` bytes could be one deletion, with any number of writers."""
+    return size <= PAYLOAD_AT or (size - PAYLOAD_AT) % WRITER.size == 0

@@ -332,8 +332,9 @@ def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes
 
 
 @pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
-def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes) -> None:
-    deleted = state(version(dot("a", 1), None))
+@pytest.mark.parametrize("earlier", [[], [dot("b", 1)]], ids=["one writer", "two writers"])
+def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, earlier: list) -> None:
+    deleted = state(version(dot("a", 1), None), also_seen=earlier)
     held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": deleted}
     world = pair({}, held) if full == A else pair(held, {})
     world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
