@@ -269,7 +269,11 @@ class Request:
         message, rows = effect.message, None
         if self._current is not None:
             # A cancelled put must not be resent, because it could overwrite a later write.
-            awaited = [at for at, row in enumerate(self._attempts.rows) if self._awaits(row)]
+            awaited = [
+                at
+                for at, row in enumerate(self._attempts.rows)
+                if self._awaits(row) or self._attempts.is_stored_already(row)
+            ]
             if not awaited:
                 self._perform(self._attempts.on_deadline())
                 return

@@ -107,6 +107,10 @@ class Attempts(Generic[C]):
         """The indexes in the original message of the keys that the latest attempt is to send."""
         return self._retried_rows or range(len(self._message.keys))
 
+    def is_stored_already(self, row: int) -> bool:
+        """Return whether the put in `row` has succeeded, and is resent only to flag its id."""
+        return self._unmarked is not None and row not in failed_rows(self._unmarked)
+
     def start(self) -> Effects[C]:
         return self._try_next()
 

@@ -148,3 +148,20 @@ def test_failover_resends_only_the_puts_of_a_batch_that_are_still_awaited(
         assert sent == [keys, [b"b", b"d"] if is_first_stored else [b"a", b"b", b"d"]]
 
     run_scenario(scenario)
+
+
+def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() -> None:
+    """Without the flag, the retry that is still in transit could revive an overwritten value."""
+
+    async def scenario() -> None:
+        both, awaited = [Coordinator(), Coordinator()], [True]
+        Request(Coordinators(*both), PUT, 5.0, lambda _: None, awaited.__getitem__)
+        other, silent = sorted(both, key=lambda one: len(one.asked))
+        silent.listen = lambda: lambda: False
+        while not other.asked:
+            await asyncio.sleep(0.01)
+        awaited[0] = False
+        silent.answer(DONE)
+        assert len(silent.asked) == 1
+
+    run_scenario(scenario)
