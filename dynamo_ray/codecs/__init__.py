@@ -50,13 +50,17 @@ def _bytes_encode(value: Any) -> bytes:
 
 
 def _is_bytes(value: Any) -> bool:
-    return not isinstance(value, Number) and (hasattr(value, "__bytes__") or _has_buffer(value))
+    # Numpy's numbers and strings have buffers too, but would be read back as other values.
+    return not isinstance(value, Number | str) and (
+        hasattr(value, "__bytes__") or _has_buffer(value)
+    )
 
 
 def _has_buffer(value: Any) -> bool:
     try:
-        with memoryview(value) as view:  # an array of objects holds only their addresses
-            return "O" not in re.sub(":[^:]*:", "", view.format)
+        with memoryview(value) as view:
+            types = re.sub(":[^:]*:", "", view.format)  # without the names of fields
+            return "O" not in types  # an array of objects holds only their addresses
     except (TypeError, ValueError):
         return False
 

@@ -6,6 +6,7 @@ old program that updates a value would erase the fields that a newer program add
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
@@ -130,18 +131,30 @@ class PydanticField(Converter):
         return construct(self.adapter.dump_python, valid, mode="json")
 
     def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:
-        """Raise MismatchError if pydantic has dropped a field of `stored` to make `valid`."""
+        """Raise MismatchError if `stored` has an unknown field that writing `valid` would erase."""
         try:
             self.adapter.validate_python(stored, extra="forbid")
         except ValueError as error:
+            # A write restores some fields that validation does not know, such as computed ones.
+            erased = {*_missing_names(stored, self.adapter.dump_python(valid, mode="json"))}
             for one in cast(Any, error).errors():
                 *path, name = one["loc"] or ("",)
                 is_unknown = one["type"] in ("extra_forbidden", "unexpected_keyword_argument")
-                if is_unknown and not _has_rule_for_extra(valid, path):
+                if is_unknown and name in erased and not _has_rule_for_extra(valid, path):
                     raise MismatchError(
                         f"holds the unknown field {name!r:.60}, which a write would erase; add"
                         ' that field, or use a model with extra="allow"'
                     ) from None
+
+
+def _missing_names(old: Any, new: Any) -> Iterator[Any]:
+    """Yield the dict keys, at any depth, that `old` has and `new` lacks at the same place."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name, value in old.items():
+            yield from _missing_names(value, new[name]) if name in new else [name]
+    elif isinstance(old, list) and isinstance(new, list):
+        for pair in zip(old, new, strict=False):
+            yield from _missing_names(*pair)
 
 
 def _has_rule_for_extra(value: Any, path: list[Any]) -> bool:

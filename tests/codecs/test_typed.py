@@ -324,5 +324,23 @@ def test_model_in_a_container_of_pydantic_never_drops_a_field_silently(extra, is
 def test_bytes_codec_stores_the_contents_of_an_array_or_refuses_it() -> None:
     assert codec(bytes).encode(np.array(5, dtype="<i2")) == b"\x05\x00"
     assert codec(bytes).encode(np.zeros(1, dtype=[("O", "u1")])) == b"\x00"
-    with pytest.raises(WrongTypeError, match="must be bytes"):
-        codec(bytes).encode(np.array(["text"], dtype=object))
+    for value in np.array(["text"], dtype=object), np.str_("text"):
+        with pytest.raises(WrongTypeError, match="must be bytes"):
+            codec(bytes).encode(value)
+
+
+def test_fields_that_a_write_restores_are_not_taken_for_unknown_ones() -> None:
+    class Square(pydantic.BaseModel):
+        side: int
+
+        @pydantic.computed_field
+        def area(self) -> int:
+            return self.side**2
+
+    loose = create_model("Loose", __config__={"extra": "allow"})
+    for kind, items in (
+        (collections.deque[Square], [Square(side=2)]),
+        (collections.OrderedDict[int, loose], {1: loose(more=2)}),
+    ):
+        shelf = create_model("Shelf", items=kind)
+        assert round_trip(shelf, shelf(items=items)) == shelf(items=items)
