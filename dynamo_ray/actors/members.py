@@ -59,17 +59,23 @@ CLOSE_S = 30.0
 
 
 def current_view(cluster: str, me: str = "") -> View | None:
-    """Query a cluster's nodes through Ray, and return the merged view of those that answer in time.
+    """Query a cluster's members through Ray, and return the merged view of those that answer.
 
     A member that restarts without a saved view needs this, because the view in its constructor
-    arguments may be stale. A node passes its name as `me`, so that it does not wait for itself.
-    Returns None if there are nodes to ask, but none answers.
+    arguments may be stale. A node passes its name as `me`, and then asks the coordinators too.
+    Returns None if no running member answers, unless all nodes do: then none has a later view.
     """
-    with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
-        names = [name for name in fleet.member_names(cluster, fleet.NODE) if name != me]
+
+    def ask(role: str) -> dict[tuple[str, str], Any]:
+        names = [name for name in fleet.member_names(cluster, role) if name != me]
         asked = random.sample(names, min(len(names), VIEWS))
-        calls = {one: fleet.find(cluster, fleet.NODE, one).introduce.remote() for one in asked}
-        if (answers := replies(calls, ANSWER_S)) or not calls:
+        return {(role, one): fleet.find(cluster, role, one).introduce.remote() for one in asked}
+
+    with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
+        nodes = ask(fleet.NODE)
+        answers = replies(nodes | (ask(fleet.COORDINATOR) if me else {}), ANSWER_S)
+        is_current = any(one.get("is_running", True) for one in answers.values())
+        if is_current or nodes.keys() <= answers.keys():
             return fleet.merged(View(), answers.values())
     return None
 
@@ -186,7 +192,8 @@ class MemberActor:
         return {"charter": {"settings": config.settings.to_dict(), "revision": config.revision}}
 
     def introduce(self) -> Founding:
-        return {**self.founding, "view": self.hosted.view_rows(ANSWER_S) or self.founding["view"]}
+        rows = self.hosted.view_rows(ANSWER_S)
+        return {**self.founding, "view": rows or self.founding["view"], "is_running": bool(rows)}
 
     def learn(self, rows: list[Any]) -> None:
         self.hosted.call(lambda: self.hosted.server.learn(view_from(rows)))
@@ -270,9 +277,9 @@ class NodeActor(MemberActor):
         # The node's new record overrides its last one, so it must first know its last weight.
         if _was_restarted() and read_view(Path(self.data_dir)) is None:
             known = await asyncio.to_thread(current_view, self.config.name, self.name)
-            if known is None:  # a node that fails here still answers, so two cannot deadlock
+            if known is None:
                 raise ConnectionError(
-                    "the node has no saved list of members, and waits for another node to answer"
+                    "the node has no saved list of members, and waits for a running member"
                 )
             view = merge_views(view, known)
         server = await self._open_node(

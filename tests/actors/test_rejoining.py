@@ -50,15 +50,19 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
 @pytest.mark.parametrize(
     ("has_disk", "names", "answers", "outcome"),
     [
-        (True, ["n1", "n2"], True, "OSError: []"),
-        (False, ["n1", "n2"], True, "OSError: [0.0]"),
-        (False, ["n1", "n2"], False, "waits for another node"),
-        (False, ["n1"], False, "OSError: []"),
+        (True, ["n1", "n2"], {"n2": True}, "OSError: []"),
+        (False, ["n1", "n2"], {"n2": True}, "OSError: [0.0]"),
+        (False, ["n1", "n2"], {}, "waits for a running member"),
+        (False, ["n1", "n2", "c1"], {"c1": True}, "OSError: [0.0]"),
+        (False, ["n1", "n2", "n3"], {"n2": False}, "waits for a running member"),
+        (False, ["n1", "n2", "n3", "c1"], {"n2": False, "n3": False}, "OSError: []"),
+        (False, ["n1"], {}, "OSError: []"),
     ],
 )
 def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty(
-    monkeypatch, tmp_path: Path, has_disk: bool, names: list[str], answers: bool, outcome: str
+    monkeypatch, tmp_path: Path, has_disk: bool, names: list[str], answers: dict, outcome: str
 ) -> None:
+    """`answers` says for each member that answers whether it is running."""
     nodes = Member(b"1" * 8, "n1"), Member(b"2" * 8, "n2")
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), nodes)
     record = MemberRecord(bytes(14), 1, nodes[0].node, NODE_ROLE, "n1", "127.0.0.1", 7, weight=0)
@@ -66,7 +70,12 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
 
     def find(cluster, role, name):
         asked.append(name)
-        return Mock(**{"introduce.remote.return_value": {"view": drained.to_rows()}})
+        is_running = answers.get(name)
+        answer = {"view": (drained if is_running else View()).to_rows(), "is_running": is_running}
+        return Mock(**{"introduce.remote.return_value": answer})
+
+    def replies(calls, timeout_s):
+        return {key: call for key, call in calls.items() if call["is_running"] is not None}
 
     async def open_node(config, secrets, member, data_dir, host, view, *more):
         raise OSError([one.weight for one in view.nodes().values()])
@@ -75,8 +84,10 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
         save_view(RealDisk(tmp_path), drained)
     monkeypatch.setattr("dynamo_ray.server.node.server.open_node", open_node)
     monkeypatch.setattr(members, "_was_restarted", lambda: True)
-    monkeypatch.setattr(members, "replies", lambda calls, timeout_s: calls if answers else {})
-    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: names)
+    monkeypatch.setattr(members, "replies", replies)
+    monkeypatch.setattr(
+        fleet, "member_names", lambda _, role: [n for n in names if n[0] == role[0]]
+    )
     monkeypatch.setattr(fleet, "find", find)
     founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).founding(), "first_start": True}
     actor = members.NodeActor(founding, fleet.row_of(nodes[0]), str(tmp_path), "127.0.0.1")
