@@ -69,9 +69,17 @@ def relocate(
     if not folders:  # check before any actor is killed, because it could not be recreated
         _log.warning("no node reports its data directory, so members are not moved yet")
         return
+    wanted = {one.name for one in serving(place.view)}
     for role, name in sorted(moving, reverse=True):  # nodes first
+        if role == COORDINATOR and (role, name) in killed and name not in wanted:
+            killed.remove((role, name))  # the pool was scaled down since the last try
+            continue
         killed.add((role, name))  # Ray will no longer list it
-        fleet.remove(cluster, role, [name])
-        fleet.recreate(place, role, name, min(folders))
-        killed.remove((role, name))
-        _log.warning("restarting %s %s because its machine was replaced", role, name)
+        try:
+            fleet.remove(cluster, role, [name])
+            fleet.recreate(place, role, name, min(folders))
+        except Exception as error:  # it must not hold up the other members
+            _log.warning("could not restart %s %s, will retry: %s", role, name, error)
+        else:
+            killed.remove((role, name))
+            _log.warning("restarting %s %s because its machine was replaced", role, name)

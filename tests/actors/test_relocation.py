@@ -154,3 +154,22 @@ def test_member_whose_recreation_failed_is_recreated_at_the_next_poll_unless_it_
         relocation.monitor_machines("carts", "c2")
     assert fake.ended == ["carts/node/n3"]
     assert [name for name, *_ in fake.begun] == ([] if is_back else ["carts/node/n3"])
+
+
+def test_member_that_cannot_be_recreated_does_not_hold_up_the_others(
+    fake: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create(cluster: str, role: str, name: str, *more: Any) -> None:
+        if name == "n3":
+            raise RuntimeError("no room")
+        fake.create(cluster, role, name, *more)
+
+    monkeypatch.setattr(relocation.fleet, "create", create)
+    relocation.relocate("carts", "c2", [LOST], killed := set())
+    assert [name for name, *_ in fake.begun] == ["carts/coordinator/c1"]
+    assert killed == {("node", "n3")}
+
+
+def test_coordinator_that_has_left_the_pool_is_not_recreated_by_a_retry(fake: FakeRay) -> None:
+    relocation.relocate("carts", "c2", [], killed := {("coordinator", "c9")})
+    assert (fake.begun, killed) == ([], set())
