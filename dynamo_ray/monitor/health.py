@@ -138,8 +138,8 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
         sum(partitions for up, partitions in copies_up(history, without).items() if up < least)
         for least, without in ((status.r, doubted), (status.n // 2 + 1, abstaining))
     )
-    if not any(node.exact.get("keys") for node in reachable):
-        without_majority = 0  # there are no exact keys
+    if not abstaining and not any(node.exact.get("keys") for node in reachable):
+        without_majority = 0  # there are no exact keys, and none can have been lost
     worse = []
     if lacking:
         worse.append(f"in {_of(lacking, status)} reads may fail or miss writes")

@@ -130,6 +130,12 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
         "n2 and n3 copy votes on exact keys; reads and writes go on, but exact keys are refused in"
         " all partitions.",
     ),
+    "all owners lost their votes": (
+        [node(name, owned=8, exact={"without_votes": 8}) for name in ("n1", "n2", "n3")],
+        "bad",
+        "n1, n2 and n3 copy votes on exact keys; reads and writes go on, but exact keys are refused"
+        " in all partitions.",
+    ),
     "one is down while another has lost its disk": (
         [node("n1"), down("n2"), node("n3", owned=8, doubted=8)],
         "bad",
