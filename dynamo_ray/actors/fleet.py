@@ -377,8 +377,8 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
         raise UnavailableError(
             1,
             0,
-            f"node {node!r} of cluster {cluster!r} could not save its new weight, and would forget"
-            " it at a restart; check its disk with `dynamo-ray status`, and try again",
+            f"node {node!r} of cluster {cluster!r} uses its new weight but could not save it, so a"
+            " restart would undo it; check its disk with `dynamo-ray status`, and try again",
         )
 
 

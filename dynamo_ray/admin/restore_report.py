@@ -18,12 +18,12 @@ NO_EXACT_KEYS = (
 def lacking_in(backup: Backup) -> str:
     """Return a sentence on the data that a backup may lack, or "" if it is complete."""
     if backup.exact_skipped:
-        what = "was made without exact keys"
+        what = "was made without exact keys, so those are not restored"
     elif backup.exact_lost:
         what = f"may lack exact keys of {len(backup.exact_lost):,} of its partitions"
     else:
         return ""
-    return f"the backup {what}, so those are not restored; if you need them, use another backup"
+    return f"the backup {what}; if you need them, use another backup"
 
 
 class Outcome(StrEnum):

@@ -330,7 +330,8 @@ class NodeChanges:
 
         `weight` defaults to 0, which moves all its data. The node stays a member and can still be a
         fallback replica. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
-        partition has fewer than W live copies and `force` is false.
+        partition has fewer than W live copies and `force` is false. Raises BadRequestError if too
+        few nodes would keep a weight, and UnavailableError if the node cannot save its weight.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight = float(plain_number("weight", weight))

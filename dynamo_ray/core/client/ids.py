@@ -70,8 +70,9 @@ class IdGenerator:
         return max(latest_ms, now_ms)
 
     def _offset_ms(self, wall_ms: int) -> int:
+        """Return what is left of the learned offset. A negative one stays only if it is large."""
         ahead_ms = self._ahead_ms
-        if ahead_ms < -MAX_AHEAD_MS // 2:  # a clock that is less fast needs no correction
+        if ahead_ms < -MAX_AHEAD_MS // 2:  # without it, owners might refuse the ids
             return ahead_ms
         faded_ms = max(0, wall_ms - self._learned_at - FADE_AFTER_MS) // FADE_DIVISOR
         return max(0, ahead_ms - faded_ms)

@@ -50,7 +50,8 @@ from dynamo_ray.core.messages.exact import FetchedExact, FetchExact
 from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.read_replies import encode_read_reply
 
-RESERVED_BALLOTS, RESERVED_PARTITIONS = 1 << 20, 64  # by one fsync
+RESERVED_BALLOTS = 1 << 20
+RESERVED_PARTITIONS = 64  # how many partitions share the log record of a reservation
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Removed = tuple[int, bytes, bytes, int]  # a partition, and the fields of a Watermark
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
@@ -409,6 +410,7 @@ class Acceptor:
         """Reserve the ballots up to `counter` in a partition and its neighbours. Return the rows.
 
         A proposer has one counter for all partitions, so the neighbours will soon need them too.
+        Their reads wait for the same fsync, and are refused if it fails.
         """
         rows, first = list[Row](), partition - partition % RESERVED_PARTITIONS
         for one in filter(self.votes_for, range(first, first + RESERVED_PARTITIONS)):
