@@ -210,7 +210,9 @@ class RepairSchedule:
         turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
         overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
         follows = other.follows and other.follows[0][1] <= other.last_down_ms
-        back_ms = self._now_ms - other.last_down_ms if follows and overdue_ms < 0 else 0
+        # A comparison that the peer's outage calls for has been due since the peer came back.
+        is_missed = other.leads[0][1] <= other.last_down_ms if overdue_ms >= 0 else follows
+        back_ms = self._now_ms - other.last_down_ms if is_missed else 0
         # Whichever is more overdue goes first, so failing partitions cannot starve the others.
         if other.retries and self._now_ms - other.retries[0][1] >= max(back_ms, overdue_ms):
             partition, _, leads = other.retries.popleft()

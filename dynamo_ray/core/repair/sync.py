@@ -346,5 +346,6 @@ def _is_valid_page(after: bytes, page: Enumerated) -> bool:
 
 
 def _may_be_tombstone(size: int) -> bool:
-    """Return whether a state of `size` bytes could be one deletion, with any number of writers."""
-    return size <= PAYLOAD_AT or (size - PAYLOAD_AT) % WRITER.size == 0
+    """Return whether a state of `size` bytes could be one deletion of a key with few writers."""
+    more_writers, rest = divmod(size - PAYLOAD_AT, WRITER.size)
+    return size <= PAYLOAD_AT or (rest == 0 and more_writers < 8)

@@ -243,3 +243,21 @@ def test_failed_comparison_is_retried_although_the_node_never_catches_up_after_a
             schedule.on_end(task, now_ms, bool(compared))
             compared.append(task.partition)
     assert compared.count(compared[0]) > 1
+
+
+def test_partitions_that_fail_slowly_do_not_postpone_the_others_after_an_outage() -> None:
+    ring = Ring(8, 2, MEMBERS[:2], (A, B) * 4 + (B, A) * 4)
+    schedule, compared = RepairSchedule(A, ring, 600.0), set[int]()
+    schedule.on_tick(0, NOBODY)
+    schedule.on_tick(3000, NOBODY)
+    while task := schedule.next():
+        schedule.on_end(task, 3000, True)
+    schedule.on_tick(now_ms := 4000, frozenset({B}))
+    while now_ms < 300_000:
+        schedule.on_tick(now_ms := now_ms + 100, NOBODY)
+        if task := schedule.next():
+            began_ms, fails = now_ms, task.partition < 2
+            schedule.on_tick(now_ms := now_ms + 30_000 * fails, NOBODY)
+            schedule.on_end(task, began_ms, not fails)
+            compared.add(task.partition)
+    assert compared == set(range(8))
