@@ -51,9 +51,9 @@ def _bytes_encode(value: Any) -> bytes:
 
 def _is_bytes(value: Any) -> bool:
     # Numpy's numbers and strings have buffers too, but would be read back as other values.
-    return not isinstance(value, Number | str) and (
-        hasattr(value, "__bytes__") or _has_buffer(value)
-    )
+    if hasattr(value, "__bytes__"):
+        return not isinstance(value, Number)
+    return not isinstance(value, Number | str) and _has_buffer(value)
 
 
 def _has_buffer(value: Any) -> bool:

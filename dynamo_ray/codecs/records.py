@@ -136,11 +136,14 @@ class PydanticField(Converter):
             self.adapter.validate_python(stored, extra="forbid")
         except ValueError as error:
             # A write restores some fields that validation does not know, such as computed ones.
-            erased = {*_missing_names(stored, self.adapter.dump_python(valid, mode="json"))}
+            erased = None
+            with suppress(ValueError):  # JSON cannot hold every value
+                erased = {*_missing_names(stored, self.adapter.dump_python(valid, mode="json"))}
             for one in cast(Any, error).errors():
                 *path, name = one["loc"] or ("",)
                 is_unknown = one["type"] in ("extra_forbidden", "unexpected_keyword_argument")
-                if is_unknown and name in erased and not _has_rule_for_extra(valid, path):
+                is_erased = erased is None or name in erased
+                if is_unknown and is_erased and not _has_rule_for_extra(valid, path):
                     raise MismatchError(
                         f"holds the unknown field {name!r:.60}, which a write would erase; add"
                         ' that field, or use a model with extra="allow"'
@@ -151,7 +154,8 @@ def _missing_names(old: Any, new: Any) -> Iterator[Any]:
     """Yield the dict keys, at any depth, that `old` has and `new` lacks at the same place."""
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
-            yield from _missing_names(value, new[name]) if name in new else [name]
+            key = name if name in new else str(name)  # JSON has only strings as keys
+            yield from _missing_names(value, new[key]) if key in new else [name]
     elif isinstance(old, list) and isinstance(new, list):
         for pair in zip(old, new, strict=False):
             yield from _missing_names(*pair)
@@ -160,6 +164,8 @@ def _missing_names(old: Any, new: Any) -> Iterator[Any]:
 def _has_rule_for_extra(value: Any, path: list[Any]) -> bool:
     """Return whether the class at `path` within `value` says what to do with unknown fields."""
     for step in path:
+        if isinstance(value, dict):
+            step = next((key for key in value if str(key) == step), step)
         with suppress(LookupError, AttributeError, TypeError):  # a union adds its member's name
             value = value[step] if hasattr(value, "__getitem__") else getattr(value, step)
     config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})

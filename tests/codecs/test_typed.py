@@ -344,3 +344,16 @@ def test_fields_that_a_write_restores_are_not_taken_for_unknown_ones() -> None:
     ):
         shelf = create_model("Shelf", items=kind)
         assert round_trip(shelf, shelf(items=items)) == shelf(items=items)
+
+
+@pytest.mark.parametrize("key", [1, "1"])
+@pytest.mark.parametrize("data", [b"text", b"\xff"])
+def test_unknown_field_under_a_numeric_key_is_dropped_only_if_its_model_says_so(key, data) -> None:
+    def read(**config):
+        item = create_model("Old", data=bytes, __config__=config)
+        shelf = create_model("Shelf", items=collections.OrderedDict[int, item])
+        return codec(shelf).decode(OBJECTS.encode({"items": {key: {"data": data, "size": 1}}}))
+
+    assert read(extra="ignore").items[1].data == data
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        read()
