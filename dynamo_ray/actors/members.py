@@ -52,7 +52,7 @@ from dynamo_ray.wire.tls import encryption
 
 Founding = dict[str, Any]
 ANSWER_S = 5.0
-VIEWS = 16  # how many nodes a restarted coordinator asks; gossip supplies the rest
+VIEWS = 16  # how many members of a role a restarted member asks; gossip supplies the rest
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
@@ -63,7 +63,8 @@ def current_view(cluster: str, me: str = "") -> View | None:
 
     A member that restarts without a saved view needs this, because the view in its constructor
     arguments may be stale. A node passes its name as `me`, and then asks the coordinators too.
-    Returns None if no running member answers, unless all nodes do: then none has a later view.
+    Returns None if no answer has a current view and some node is silent. If every node answers
+    without one, they would otherwise wait for each other for ever.
     """
 
     def ask(role: str) -> dict[tuple[str, str], Any]:
@@ -74,7 +75,7 @@ def current_view(cluster: str, me: str = "") -> View | None:
     with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
         nodes = ask(fleet.NODE)
         answers = replies(nodes | (ask(fleet.COORDINATOR) if me else {}), ANSWER_S)
-        is_current = any(one.get("is_running", True) for one in answers.values())
+        is_current = any(one.get("is_current", True) for one in answers.values())
         if is_current or nodes.keys() <= answers.keys():
             return fleet.merged(View(), answers.values())
     return None
@@ -138,6 +139,7 @@ class MemberActor:
     # references to them, so an upgrade would fail (tests/actors/test_actor_stub.py).
 
     _role = CLIENT
+    _began_stale = False  # it restarted with no view but the one from its creation
 
     def __init__(self, founding: Founding, name: str) -> None:
         lower_oom_score()
@@ -193,7 +195,8 @@ class MemberActor:
 
     def introduce(self) -> Founding:
         rows = self.hosted.view_rows(ANSWER_S)
-        return {**self.founding, "view": rows or self.founding["view"], "is_running": bool(rows)}
+        is_current = bool(rows) and not self._began_stale
+        return {**self.founding, "view": rows or self.founding["view"], "is_current": is_current}
 
     def learn(self, rows: list[Any]) -> None:
         self.hosted.call(lambda: self.hosted.server.learn(view_from(rows)))
@@ -331,6 +334,7 @@ class CoordinatorActor(MemberActor):
         view = self._view()
         if _was_restarted():
             known = await asyncio.to_thread(current_view, self.config.name)
+            self._began_stale = known is None
             view = merge_views(view, known or View())
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name

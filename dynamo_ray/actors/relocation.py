@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.pool import find_leave_record, serving
 from dynamo_ray.ray_compat.ray_internals import actors_on
 
 POLL_S = 15.0
@@ -69,9 +69,8 @@ def relocate(
     if not folders:  # check before any actor is killed, because it could not be recreated
         _log.warning("no node reports its data directory, so members are not moved yet")
         return
-    wanted = {one.name for one in serving(place.view)}
     for role, name in sorted(moving, reverse=True):  # nodes first
-        if role == COORDINATOR and (role, name) in killed and name not in wanted:
+        if role == COORDINATOR and (role, name) in killed and find_leave_record(name, place.view):
             killed.remove((role, name))  # the pool was scaled down since the last try
             continue
         killed.add((role, name))  # Ray will no longer list it

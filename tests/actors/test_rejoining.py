@@ -62,7 +62,7 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
 def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty(
     monkeypatch, tmp_path: Path, has_disk: bool, names: list[str], answers: dict, outcome: str
 ) -> None:
-    """`answers` says for each member that answers whether it is running."""
+    """`answers` says for each member that answers whether its view is current."""
     nodes = Member(b"1" * 8, "n1"), Member(b"2" * 8, "n2")
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), nodes)
     record = MemberRecord(bytes(14), 1, nodes[0].node, NODE_ROLE, "n1", "127.0.0.1", 7, weight=0)
@@ -70,12 +70,12 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
 
     def find(cluster, role, name):
         asked.append(name)
-        is_running = answers.get(name)
-        answer = {"view": (drained if is_running else View()).to_rows(), "is_running": is_running}
+        is_current = answers.get(name)
+        answer = {"view": (drained if is_current else View()).to_rows(), "is_current": is_current}
         return Mock(**{"introduce.remote.return_value": answer})
 
     def replies(calls, timeout_s):
-        return {key: call for key, call in calls.items() if call["is_running"] is not None}
+        return {key: call for key, call in calls.items() if call["is_current"] is not None}
 
     async def open_node(config, secrets, member, data_dir, host, view, *more):
         raise OSError([one.weight for one in view.nodes().values()])
@@ -94,6 +94,20 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
     problem = actor.describe(30)["problem"]
     actor.hosted.close()
     assert outcome in problem and {*asked} == (set() if has_disk else {*names} - {"n1"})
+
+
+@pytest.mark.parametrize("known", [None, View()])
+def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypatch, known) -> None:
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
+    monkeypatch.setattr(members, "_was_restarted", lambda: True)
+    monkeypatch.setattr(members, "current_view", lambda cluster: known)
+    founding = fleet.ClusterInfo(config, View(), [bytes(32)]).founding()
+    actor = members.CoordinatorActor(founding, "c1", "127.0.0.1")
+    try:
+        assert actor.describe(30)["state"] == "up"
+        assert actor.introduce()["is_current"] == (known is not None)
+    finally:
+        actor.hosted.close()
 
 
 @pytest.mark.ray

@@ -170,6 +170,9 @@ def test_member_that_cannot_be_recreated_does_not_hold_up_the_others(
     assert killed == {("node", "n3")}
 
 
-def test_coordinator_that_has_left_the_pool_is_not_recreated_by_a_retry(fake: FakeRay) -> None:
-    relocation.relocate("carts", "c2", [], killed := {("coordinator", "c9")})
-    assert (fake.begun, killed) == ([], set())
+def test_retry_recreates_a_coordinator_unless_it_has_left_the_pool(
+    fake: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relocation, "find_leave_record", lambda name, view: name == "c9")
+    relocation.relocate("carts", "c2", [], killed := {("coordinator", "c8"), ("coordinator", "c9")})
+    assert ([name for name, *_ in fake.begun], killed) == (["carts/coordinator/c8"], set())
