@@ -138,8 +138,9 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
         sum(partitions for up, partitions in copies_up(history, without).items() if up < least)
         for least, without in ((status.r, doubted), (status.n // 2 + 1, abstaining))
     )
-    if not abstaining and not any(node.exact.get("keys") for node in reachable):
-        without_majority = 0  # there are no exact keys, and none can have been lost
+    has_voter = len(abstaining) < len(reachable)  # without one, exact keys may have been lost
+    if has_voter and not any(node.exact.get("keys") for node in reachable):
+        without_majority = 0  # there are no exact keys
     worse = []
     if lacking:
         worse.append(f"in {_of(lacking, status)} reads may fail or miss writes")
