@@ -268,7 +268,8 @@ class Request:
             return
         message, rows = effect.message, None
         if self._current is not None:
-            # A cancelled put must not be resent, because it could overwrite a later write.
+            # A cancelled put must not be resent, because it could overwrite a later write. One that
+            # is stored already cannot, and still needs its flag (rule one-event).
             awaited = [
                 at
                 for at, row in enumerate(self._attempts.rows)
