@@ -39,6 +39,7 @@ class DiskSpace:
     is_snapshotting: bool = False
     other_held: int = 0  # `held` of the node's other log
     unfinished: int = 0  # what the node's running snapshots have written so far
+    replaced: int = 0  # the size of the last snapshot, which the next one deletes; 0 if unknown
 
     @property
     def reserve(self) -> int:
@@ -77,7 +78,7 @@ class DiskSpace:
         """Whether enough space will be free for writes once a snapshot has replaced the log."""
         free = self.free + self.unfinished
         if self.is_snapshotting or self.wants_snapshot:
-            return free - self.held + self.log >= RESUME_RATIO * self.reserve
+            return free - self.held + self.log + self.replaced >= RESUME_RATIO * self.reserve
         return free + self.log - self.grown >= RESUME_RATIO * self.reserve
 
 

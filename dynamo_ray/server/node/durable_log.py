@@ -45,7 +45,7 @@ class DurableLog:
         self._sync_lock = runtime.Lock()
         self._is_closed = False
         self._snapshot_s, self._min_gap_s = snapshot_s, min_gap_s
-        self._snapshot_at = runtime.monotonic()
+        self._snapshot_at, self._snapshot_bytes = runtime.monotonic(), 0
         self._needs_snapshot = found.suspect or bool(found.quarantined)
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1
@@ -117,7 +117,9 @@ class DurableLog:
         if room is None:
             return None
         sizes = held, self.store.log_bytes, self.log_bytes
-        return DiskSpace(*room, *sizes, nodes, is_snapshotting, other_held)
+        return DiskSpace(
+            *room, *sizes, nodes, is_snapshotting, other_held, replaced=self._snapshot_bytes
+        )
 
     @property
     def is_snapshot_overdue(self) -> bool:
@@ -141,6 +143,7 @@ class DurableLog:
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:
         self._covered_to, self._needs_snapshot = taken.position, False
+        self._snapshot_bytes = sum(entry.size for entry in taken.checksums)
 
 
 def durably(write: Callable[..., T], *args: Any) -> T:

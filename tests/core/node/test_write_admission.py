@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -240,6 +241,11 @@ def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
     at.on_sample(freed)
     assert freed.will_have_space and (at.is_temporary or not at.is_low)
     assert left(2 * full.reserve).missing == 0
+
+
+def test_shortage_is_temporary_if_the_next_snapshot_replaces_a_larger_one() -> None:
+    space = DiskSpace(13 * MIB, 30 * MIB, 13 * MIB, 3 * MIB, 3 * MIB, is_snapshotting=True)
+    assert space.missing and not replace(space, replaced=15 * MIB).missing
 
 
 # Memory accounting.
