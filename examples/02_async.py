@@ -32,7 +32,7 @@ async def serve(addresses: list[str], token: str) -> None:
         print(f"5,000 visits, a read and a write each, in {took_s:.2f} s")
 
         # `with_options` returns a copy of the client that shares its connections.
-        quick = client.with_options(r=1, timeout_s=0.5)
+        quick = client.with_options(r=1, timeout_s=5)
         print("one answer is enough:", (await quick.get("session:7")).found)
 
         try:
