@@ -209,16 +209,15 @@ class RepairSchedule:
     def _due(self, other: _Peer) -> tuple[int, bool] | None:
         turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
         overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
-        follows = other.follows and other.follows[0][1] <= other.last_down_ms
         # A comparison that the peer's outage calls for has been due since the peer came back.
-        is_missed = other.leads[0][1] <= other.last_down_ms if overdue_ms >= 0 else follows
-        back_ms = self._now_ms - other.last_down_ms if is_missed else 0
+        missed = [q for q in (other.leads, other.follows) if q and q[0][1] <= other.last_down_ms]
+        back_ms = self._now_ms - other.last_down_ms if missed else 0
         # Whichever is more overdue goes first, so failing partitions cannot starve the others.
         if other.retries and self._now_ms - other.retries[0][1] >= max(back_ms, overdue_ms):
             partition, _, leads = other.retries.popleft()
             return partition, leads
+        if missed:  # before the periodic ones, which may always be overdue
+            return missed[0].popleft()[0], missed[0] is other.leads
         if overdue_ms >= 0:
             return other.leads.popleft()[0], True
-        if follows:
-            return other.follows.popleft()[0], False
         return None

@@ -261,3 +261,16 @@ def test_partitions_that_fail_slowly_do_not_postpone_the_others_after_an_outage(
             schedule.on_end(task, began_ms, not fails)
             compared.add(task.partition)
     assert compared == set(range(8))
+
+
+def test_node_whose_rounds_are_always_overdue_compares_all_partitions_after_an_outage() -> None:
+    schedule, compared = rounds(), list[int]()
+    schedule.on_tick(1, frozenset({B, C}))
+    for turn in range(1, 7):
+        now_ms = turn * 2 * schedule._repair_ms
+        schedule.on_tick(now_ms, frozenset({C}))
+        task = schedule.next()
+        assert task is not None
+        schedule.on_end(task, now_ms, True)
+        compared.append(task.partition)
+    assert compared == [0, 1, 2, 3, 0, 1]
