@@ -41,7 +41,15 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.versions.version import HASH_BYTES, PAYLOAD_AT, WRITER, digest, has_value
+from dynamo_ray.core.versions.version import (
+    HASH_BYTES,
+    HEAD,
+    PAYLOAD_AT,
+    VERSION,
+    WRITER,
+    digest,
+    has_value,
+)
 
 
 @dataclass(slots=True)
@@ -74,6 +82,13 @@ PAGE_KEYS = 500  # merging this many takes a few milliseconds
 PAGE_BYTES = 512 * 1024
 MAX_WAITS = 300  # ticks for which a peer that is still hashing may hold up the other comparisons
 MAX_DEMANDED_WAITS = 20 * MAX_WAITS  # an operator's repair is not retried, so it waits longer
+# The sizes of a deleted key's state, if it has few writers and few concurrent deletions. With
+# higher limits, a full node would fetch ever more values that merely have such a size.
+TOMBSTONE_SIZES = frozenset(
+    HEAD.size + writers * WRITER.size + deletions * VERSION.size
+    for writers in range(1, 9)
+    for deletions in range(1, 9)
+)
 
 
 class AntiEntropy:
@@ -346,6 +361,4 @@ def _is_valid_page(after: bytes, page: Enumerated) -> bool:
 
 
 def _may_be_tombstone(size: int) -> bool:
-    """Return whether a state of `size` bytes could be one deletion of a key with few writers."""
-    more_writers, rest = divmod(size - PAYLOAD_AT, WRITER.size)
-    return size <= PAYLOAD_AT or (rest == 0 and more_writers < 8)
+    return size <= PAYLOAD_AT or size in TOMBSTONE_SIZES

@@ -28,7 +28,7 @@ from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.version import digest
+from dynamo_ray.core.versions.version import VERSION, WRITER, digest
 from tests.core.histories import dot, incarnation, node_id, placement, state, version
 
 A, B, C = map(node_id, "abc")
@@ -332,9 +332,17 @@ def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes
 
 
 @pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
-@pytest.mark.parametrize("earlier", [[], [dot("b", 1)]], ids=["one writer", "two writers"])
-def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, earlier: list) -> None:
-    deleted = state(version(dot("a", 1), None), also_seen=earlier)
+@pytest.mark.parametrize(
+    "deleted",
+    [
+        state(version(dot("a", 1), None)),
+        state(version(dot("a", 1), None), also_seen=[dot("b", 1)]),
+        state(version(dot("a", 1), None), version(dot("a", 2), None)),
+        state(*(version(dot(writer, 1), None) for writer in "abc")),
+    ],
+    ids=["one writer", "two writers", "concurrent at one node", "concurrent at three nodes"],
+)
+def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, deleted: bytes) -> None:
     held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": deleted}
     world = pair({}, held) if full == A else pair(held, {})
     world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
@@ -342,6 +350,18 @@ def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, earlie
         world.nodes[B].replica.forest.on_tick()
         world.tick(A, 100)
     assert world.held(full) == {b"last": deleted}
+
+
+@pytest.mark.parametrize("part", [WRITER.size, VERSION.size], ids=["writers", "deletions"])
+def test_full_node_does_not_fetch_a_value_with_the_size_of_a_huge_tombstone(part: int) -> None:
+    large = state(version(dot("a", 1), bytes(20 * part)))
+    held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": large}
+    world = pair({}, held)
+    world.nodes[A].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    world.tick(A)
+    fetched = {key for _, one in world.sent if isinstance(one, Fetch) for key in one.keys}
+    assert world.nodes[A].sync.status()["comparisons"] == 1
+    assert fetched == held.keys() - {b"last"}
 
 
 def test_comparisons_continue_after_a_pulled_page_with_a_tombstone_could_not_be_logged() -> None:
