@@ -102,7 +102,7 @@ class Replica:
         self.forest = MerkleForest(maps)
         self.key_index = KeyIndex(maps)
         self.delta_threshold = DELTA_THRESHOLD
-        self._corrected: dict[bytes, int] = {}
+        self._corrected: dict[bytes, tuple[int, int]] = {}  # key -> partition and log position
         # Counters since startup: copies kept with hints, copies delivered to their owners, and
         # puts recognised as retries.
         self.kept = self.delivered = self.recognised = 0
@@ -342,7 +342,7 @@ class Replica:
             # Log the whole state: a replay of the delta would not know which puts were replaced.
             delta = merged if replaced_here else state
             if replaced_here and len(self._corrected) < MAX_CORRECTIONS:
-                self._corrected[key] = partition
+                self._corrected[key] = partition, self.queue.next
             self._store(key, partition, held, merged, changes, removed, delta)
             self.dots.watch(key, held, merged)
 
@@ -358,11 +358,12 @@ class Replica:
         """
         # Failed sends are not retried, because anti-entropy repairs these keys as well.
         effects: list[Effect] = []
-        for key, partition in list(self._corrected.items()):
-            if self.queue.pending_at((key,)):
+        logged = self.queue.logged_states() if self._corrected else {}
+        for key, (partition, position) in list(self._corrected.items()):
+            if not self.queue.is_persisted(position):
                 continue  # sent once it is persisted
             del self._corrected[key]
-            state = self.maps[partition].get(key)
+            state = logged.get(key, self.maps[partition].get(key))
             if state is not None and partition in self.owned:
                 merge = Merge([key], [partition], [state])
                 others = [one for one in ring.owners(partition) if one != self.node]

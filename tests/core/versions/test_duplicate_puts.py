@@ -253,6 +253,17 @@ def test_replica_persists_the_removal_of_a_duplicate_version_before_telling_its_
     assert node.corrections(owners, frozenset()) == [], "it is sent only once"
 
 
+def test_replica_tells_its_peers_about_a_duplicate_even_if_the_key_is_always_busy() -> None:
+    node = replica(A)
+    for one in (FIRST, replaced_by(FIRST), SECOND):
+        node.on_merge("co", merge_of(b"k", one))
+    node.on_persisted(node.queue.last)
+    logged = node.maps[OWNED][b"k"]
+    node.on_merge("co", merge_of(b"k", state(version(dot("d", 1), b"unlogged"))))
+    assert node.corrections(Owners(), frozenset({B})) == [Send(C, Merge([b"k"], [OWNED], [logged]))]
+    assert not node.has_corrections
+
+
 def test_context_returned_by_a_retried_put_also_supersedes_the_version_from_its_first_attempt() -> (
     None
 ):
