@@ -18,6 +18,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, claim, partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Mint, PutDone, Refused
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits
@@ -538,6 +539,35 @@ def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: 
         cluster.gather_all()
         cluster.drain(together=False)
         assert sorted(answered) == [*range(1, 13, 2), *range(21, 41, 2)]
+
+    asyncio.run(scenario())
+
+
+@compiled
+def test_fast_path_uses_a_new_ring_even_if_a_request_is_made_while_the_ring_changes(
+    clock: Clock,
+) -> None:
+    """An embedded coordinator's client sends queued requests from inside an answer's callback."""
+
+    async def scenario() -> None:
+        cluster, get = Cluster(clock, with_fast_path=True), ClientGet((b"key",), TWO)
+        coordinator, limit = cluster.server, cluster.server.exact_requests._limit
+        partition = partition_of(b"key", SETTINGS.partitions)
+        staying = tuple(one for one in MEMBERS if one.node != RING.owners(partition)[0])
+        ring = claim(staying, SETTINGS.partitions, SETTINGS.n)
+        # The ring change finds a queued write that has expired, and refuses it.
+        ids = [bytes([number]) * 16 for number in range(64)]  # too many to skip the queue
+        write = ClientExact([b"key"] * 64, [1] * 64, [b""] * 64, [None] * 64, [0] * 64, ids)
+        size, limit.size = limit.size, 0
+        coordinator.ask(write, clock.now + 1, lambda reply: cluster.ask(0, get), "client")
+        limit.size, clock.now = size, clock.now + 2
+        coordinator.placement = SimpleNamespace(ring=ring, view=View())  # type: ignore[assignment]
+        coordinator.on_view(ring_changed=True)
+        assert cluster.begun == 1
+        cluster.waiting.clear()
+        cluster.ask(1, get)
+        assert cluster.begun == 2
+        assert {node for node, *_ in cluster.waiting} == set(ring.owners(partition))
 
     asyncio.run(scenario())
 

@@ -208,8 +208,9 @@ class CoordinatorServer(SlowPath):
         self._check_level()
         if ring_changed:
             self._reset_fast_path()
-            self.exact.on_ring(self.ring)
+            # An answer may cause a request, for which the fast path loads `ordinary`'s routes.
             self.ordinary.on_ring(self.ring)
+            self.exact.on_ring(self.ring)
         if self.record is None or (left := find_leave_record(self.record.name, self.view)) is None:
             return
         if left.member == self.me:
