@@ -111,6 +111,16 @@ groups:
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses new data because its memory or disk is full"
           runbook: "docs/operating/monitoring.md, section Memory and disk: `dynamo-ray status` shows how much to free."
+      - alert: DynamoNodeReadOnly
+        # A node whose appends fail may be up again between them, so count its refusals.
+        expr: >-
+          increase(dynamo_node_refused_total{reason="read_only"}[5m]) > 0
+          unless on (cluster, member) dynamo_disk_free_bytes < dynamo_disk_reserve_bytes
+        for: 10m  # longer than the `increase` window, so that one failed append does not alert
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses writes although its disk has free space"
+          runbook: "docs/operating/monitoring.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
       - alert: DynamoDiskFullSoon
         expr: predict_linear(dynamo_disk_free_bytes[1h], 4 * 3600) < dynamo_disk_reserve_bytes
         for: 30m

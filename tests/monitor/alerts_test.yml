@@ -204,3 +204,21 @@ tests:
             exp_annotations:
               summary: "n2 of cluster c has not compared all copies for over an hour"
               runbook: "docs/operating/repair.md, section Replica repair."
+  - name: the appends of n1 keep failing, the disk of n2 is full, one append of n3 fails
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_node_refused_total{cluster="c",member="n1",reason="read_only"}', values: '0+5x20'}
+      - {series: 'dynamo_node_refused_total{cluster="c",member="n2",reason="read_only"}', values: '0+5x20'}
+      - {series: 'dynamo_node_refused_total{cluster="c",member="n3",reason="read_only"}', values: '0x4 5x15'}
+      - {series: 'dynamo_disk_free_bytes{cluster="c",member="n1"}', values: '900x20'}
+      - {series: 'dynamo_disk_free_bytes{cluster="c",member="n2"}', values: '50x20'}
+      - {series: 'dynamo_disk_reserve_bytes{cluster="c",member="n1"}', values: '100x20'}
+      - {series: 'dynamo_disk_reserve_bytes{cluster="c",member="n2"}', values: '100x20'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: DynamoNodeReadOnly
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, reason: read_only, severity: ticket}
+            exp_annotations:
+              summary: "n1 of cluster c refuses writes although its disk has free space"
+              runbook: "docs/operating/monitoring.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
