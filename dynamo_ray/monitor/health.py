@@ -123,6 +123,20 @@ def _memory_advice(status: Status) -> Iterator[str]:
         yield "A full node refuses new data and evicts nothing: delete keys, or add nodes."
 
 
+def _votes_advice(sample: Sample) -> Iterator[str]:
+    status = sample.status
+    lacking = {node.name for node in status.nodes if without_votes(node)}
+    # The command needs all nodes up, and with N = 1 a node goes on without it.
+    if not lacking or status.n == 1 or not all(node.answers_reads for node in status.nodes):
+        return
+    # A status does not say in which partitions a node lacks votes, so the loss is not certain.
+    if any(len(lacking.intersection(owners)) > status.n // 2 for owners in set(sample.owners)):
+        yield (
+            "If the copying of votes does not advance, most owners have lost them:"
+            " `dynamo-ray repair accept-loss` goes on with what is left, but may lose writes."
+        )
+
+
 def _refused(history: History, states: Mapping[str, str]) -> str:
     status = history.now.status
     if _no_coordinator_up(history, states):
@@ -180,6 +194,7 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
     yield from _memory_advice(status)
+    yield from _votes_advice(sample)
     yield from (f"{problem}." for problem in status.placement_problems)
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]

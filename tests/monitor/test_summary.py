@@ -130,6 +130,11 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
         "n2 and n3 copy votes on exact keys; reads and writes go on, but exact keys are refused in"
         " all partitions.",
     ),
+    "most owners lost their votes, but the other has no exact keys": (
+        [node("n1"), *(node(name, owned=8, exact={"without_votes": 8}) for name in ("n2", "n3"))],
+        "heals",
+        "n2 and n3 copy votes on exact keys; reads and writes go on.",
+    ),
     "all owners lost their votes": (
         [node(name, owned=8, exact={"without_votes": 8}) for name in ("n1", "n2", "n3")],
         "bad",
@@ -153,6 +158,32 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
 def test_summary_sentence_matches_cluster_state(situation: str) -> None:
     nodes, level, sentence = SENTENCES[situation]
     assert health_of(watched(*[nodes] * 8))[:2] == (level, sentence)
+
+
+def voteless(name: str) -> NodeStatus:
+    return node(name, owned=8, exact={"without_votes": 3})
+
+
+@pytest.mark.parametrize(
+    ("nodes", "owners", "is_named"),
+    [
+        ([node("n1"), voteless("n2"), voteless("n3")], "n1 n2 n3", True),
+        ([node("n1"), voteless("n2"), node("n3")], "n1 n2 n3", False),
+        ([down("n1"), voteless("n2"), node("n3")], "n1 n2 n3", False),
+        ([down("n1"), voteless("n2"), voteless("n3")], "n1 n2 n3", False),
+        ([node("n1"), voteless("n2"), node("n3"), voteless("n4")], "n1 n2 n3", False),
+        ([node("n1"), voteless("n2")], "n1 n2", False),
+        ([voteless("n1"), voteless("n2")], "n1 n2", True),
+        ([voteless("n1")], "n1", False),
+    ],
+)
+def test_summary_names_accept_loss_only_if_too_few_owners_have_votes_to_copy(
+    nodes: list[NodeStatus], owners: str, is_named: bool
+) -> None:
+    history, names = History(), tuple(owners.split())
+    one = sample(1000.0, *nodes, owners=(names,) * 8)
+    history.add(replace(one, status=replace(one.status, n=len(names))))
+    assert ("`dynamo-ray repair accept-loss`" in health_of(history).more) == is_named
 
 
 def test_summary_counts_partitions_with_missing_replicas() -> None:
