@@ -357,3 +357,12 @@ def test_unknown_field_under_a_numeric_key_is_dropped_only_if_its_model_says_so(
     assert read(extra="ignore").items[1].data == data
     with pytest.raises(ValueError, match="unknown field 'size'"):
         read()
+
+
+def test_bytes_codec_accepts_a_str_subclass_that_defines_its_bytes() -> None:
+    class Name(str):
+        def __bytes__(self) -> bytes:
+            return self.encode("utf-16-le")
+
+    assert codec(bytes).encode(Name("a")) == b"a\x00"
+    assert codec(SimpleNamespace(encode=Name, decode=bytes)).encode("a") == b"a\x00"
