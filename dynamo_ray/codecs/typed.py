@@ -7,7 +7,7 @@ import inspect
 import re
 import sys
 import typing
-from collections import abc
+from collections import abc, deque
 from enum import Enum
 from functools import lru_cache
 from types import NoneType, UnionType
@@ -38,12 +38,16 @@ class TypedCodec:
     name: str
     converter: Converter
     reads_back: bool
+    may_hold_enum: bool = False
 
     def encode(self, value: Any) -> bytes:
         try:
             data = objects.encode(self.converter.convert(value, True))
             if self.reads_back:
-                _check_same(value, self.decode(data), "value")
+                back = self.decode(data)
+                _check_same(value, back, "value")
+                if self.may_hold_enum:
+                    _check_members(value, back)
         except MismatchError as error:
             raise WrongTypeError(str(error)) from error
         return data
@@ -71,7 +75,7 @@ def _for_type(kind: Any, name: str) -> TypedCodec:
             f"cannot resolve the annotations of {name} ({error}); define or import their types at"
             " the top level of the module, or create the client there and pass it to the task"
         ) from error
-    return TypedCodec(name, converter, builder.reads_back)
+    return TypedCodec(name, converter, builder.reads_back, builder.may_hold_enum)
 
 
 def _name(kind: Any) -> str:
@@ -100,6 +104,7 @@ class _Builder:
 
     def __init__(self) -> None:
         self.reads_back = False
+        self.may_hold_enum = False
         # Records and aliases can refer to themselves. Their arguments may be unhashable.
         self._named: list[tuple[Any, Converter]] = []
 
@@ -122,6 +127,9 @@ class _Builder:
         if args and getattr(kind, "__name__", None) in _QUALIFIERS:
             return self.build(args[0], scope)
         if kind is typing.Literal:
+            if any(isinstance(arg, Enum) for arg in args):
+                self.may_hold_enum = True
+                self.reads_back |= len(args) > 1
             return converters.Choice(args)
         if kind is typing.Union or kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
@@ -133,6 +141,7 @@ class _Builder:
             from pydantic import TypeAdapter
 
             adapter = TypeAdapter(hint, config={"arbitrary_types_allowed": True})
+            self.may_hold_enum = True
             return records.PydanticField(adapter)
         place = "" if scope.field == _name(hint) else f" in {scope.field}"
         raise BadRequestError(
@@ -150,6 +159,7 @@ class _Builder:
             key, item = args or (Any, Any)
             return converters.Dictionary(self._hashable(key, scope), self.build(item, scope))
         if issubclass(kind, Enum):
+            self.may_hold_enum = True
             by_value = scope.model and scope.model.model_config.get("use_enum_values")
             return converters.EnumMember(kind, bool(by_value))
         if objects.is_leaf_type(kind):
@@ -278,7 +288,7 @@ def _parts(value: Any) -> dict[Any, Any] | None:
 def _check_same(value: Any, back: Any, path: str) -> None:
     """Raise BadRequestError unless the decoded copy `back` equals `value`. NaNs are equal."""
     if type(value) is list and objects.PLAIN.issuperset(map(type, value)):
-        if type(back) is list and value == back:
+        if type(back) is list and value == back and objects.PLAIN.issuperset(map(type, back)):
             return
     parts, parts_back = _parts(value), _parts(back)
     if parts is None or parts_back is None:
@@ -303,4 +313,34 @@ def _is_same_leaf(value: Any, back: Any) -> bool:
     kind = type(value)
     if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
         return objects.encode(value) == objects.encode(back)
+    if kind in objects.PLAIN and isinstance(back, Enum) and not isinstance(back, kind):
+        return False  # True and 1.0 equal a member of an IntEnum
     return bool(value == back or (value != value and back != back))
+
+
+def _check_members(value: Any, back: Any) -> None:
+    """Raise BadRequestError if `back` has lost an enum member, which may equal its plain value."""
+    for _, kind in {*_members(value)} - {*_members(back)}:
+        raise BadRequestError(
+            f"a member of {kind.__name__} would be read back as another type; store its value, or"
+            f" name {kind.__name__} first in its union"
+        )
+
+
+def _members(
+    value: Any, path: tuple[Any, ...] = (), by_value: bool = False
+) -> abc.Iterator[tuple[Any, type]]:
+    """Yield the path and class of each enum member in `value`, unless `use_enum_values` applies."""
+    if isinstance(value, Enum):
+        if not by_value:
+            yield path, type(value)
+        return
+    if _is_model(type(value)) or dataclasses.is_dataclass(value):
+        by_value = getattr(value, "model_config", {}).get("use_enum_values", False)
+    if isinstance(value, set | frozenset):
+        value = dict.fromkeys(value)
+    for key, part in (_parts(list(value) if isinstance(value, deque) else value) or {}).items():
+        if type(key) not in objects.PLAIN:
+            yield from _members(key, (path, key, "key"), by_value)
+        if type(part) not in objects.PLAIN:
+            yield from _members(part, (path, key), by_value)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
 from datetime import date, datetime
-from enum import Enum
+from enum import Enum, IntEnum, StrEnum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
@@ -366,3 +366,35 @@ def test_bytes_codec_accepts_a_str_subclass_that_defines_its_bytes() -> None:
 
     assert codec(bytes).encode(Name("a")) == b"a\x00"
     assert codec(SimpleNamespace(encode=Name, decode=bytes)).encode("a") == b"a\x00"
+
+
+Color = StrEnum("Color", ["red"])
+Level = IntEnum("Level", ["low"])
+Queue = create_model("Queue", items=collections.deque[str | Color])
+
+
+@pytest.mark.parametrize(
+    "kind, value",
+    [
+        (str | Color, Color.red),
+        (list[int | Level], [2, Level.low]),
+        (set[str | Color], {Color.red}),
+        (dict[str | Color, int], {Color.red: 1}),
+        (Literal["red", Color.red], Color.red),
+        (Queue, Queue(items=[Color.red])),
+        (list[Level | bool], [True]),
+    ],
+)
+def test_enum_member_is_not_confused_with_an_equal_value(kind: Any, value: Any) -> None:
+    with pytest.raises(BadRequestError, match="would be read back as"):
+        codec(kind).encode(value)
+
+
+def test_enum_that_comes_first_in_a_union_accepts_members_and_values() -> None:
+    back = round_trip(list[Color | str], [Color.red, "red", "blue"])
+    assert list(map(type, back)) == [Color, Color, str]
+
+
+def test_model_with_use_enum_values_accepts_members_within_a_default() -> None:
+    model = create_model("M", all=(list[Color], [Color.red]), __config__={"use_enum_values": True})
+    assert round_trip(model, model()).all == ["red"]
