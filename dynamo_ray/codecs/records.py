@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, cast
 
 from dynamo_ray.codecs import objects
@@ -132,41 +133,88 @@ class PydanticField(Converter):
 
     def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:
         """Raise MismatchError if `stored` has an unknown field that writing `valid` would erase."""
+        unknown = []
         try:
             self.adapter.validate_python(stored, extra="forbid")
         except ValueError as error:
-            # A write restores some fields that validation does not know, such as computed ones.
-            erased = None
-            with suppress(ValueError):  # JSON cannot hold every value
-                erased = {*_missing_names(stored, self.adapter.dump_python(valid, mode="json"))}
-            for one in cast(Any, error).errors():
-                *path, name = one["loc"] or ("",)
-                is_unknown = one["type"] in ("extra_forbidden", "unexpected_keyword_argument")
-                is_erased = erased is None or name in erased
-                if is_unknown and is_erased and not _has_rule_for_extra(valid, path):
-                    raise MismatchError(
-                        f"holds the unknown field {name!r:.60}, which a write would erase; add"
-                        ' that field, or use a model with extra="allow"'
-                    ) from None
+            kinds = "extra_forbidden", "unexpected_keyword_argument"
+            unknown = [one["loc"] for one in cast(Any, error).errors() if one["type"] in kinds]
+        if not unknown and not self.has_custom_init:
+            return
+        # A write restores some fields that validation does not know, such as computed ones.
+        erased = unknown
+        with suppress(ValueError):  # JSON cannot hold every value
+            copy = self.adapter.validate_python(stored)  # dumping would exhaust an iterator
+            erased = [*_missing_paths(stored, self.adapter.dump_python(copy, mode="json"))]
+        names, schema = {path[-1] for path in erased}, self.adapter.core_schema
+        for *path, name in unknown:
+            if name in names and not _all_set(_extra_rules(_part(valid, path), schema)):
+                raise _erased(name)
+        for *path, name in erased if self.has_custom_init else ():  # which hides unknown fields
+            if None in _extra_rules(_part(valid, path), schema):
+                raise _erased(name)
+
+    @cached_property
+    def has_custom_init(self) -> bool:
+        return any(one.get("custom_init") for one in _schemas(self.adapter.core_schema))
 
 
-def _missing_names(old: Any, new: Any) -> Iterator[Any]:
-    """Yield the dict keys, at any depth, that `old` has and `new` lacks at the same place."""
+def _erased(name: Any) -> MismatchError:
+    return MismatchError(
+        f"holds the unknown field {name!r:.60}, which a write would erase; add that field, or set"
+        ' extra="allow" in the pydantic config of its class'
+    )
+
+
+def _missing_paths(old: Any, new: Any, *path: Any) -> Iterator[tuple[Any, ...]]:
+    """Yield the paths of the dict keys that `old` has and `new` lacks at the same place."""
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             key = name if name in new else str(name)  # JSON has only strings as keys
-            yield from _missing_names(value, new[key]) if key in new else [name]
+            if key in new:
+                yield from _missing_paths(value, new[key], *path, key)
+            else:
+                yield *path, name
     elif isinstance(old, list) and isinstance(new, list):
-        for pair in zip(old, new, strict=False):
-            yield from _missing_names(*pair)
+        for index, (one, other) in enumerate(zip(old, new, strict=False)):
+            yield from _missing_paths(one, other, *path, index)
 
 
-def _has_rule_for_extra(value: Any, path: list[Any]) -> bool:
-    """Return whether the class at `path` within `value` says what to do with unknown fields."""
+def _part(value: Any, path: list[Any]) -> Any:
     for step in path:
         if isinstance(value, dict):
             step = next((key for key in value if str(key) == step), step)
         with suppress(LookupError, AttributeError, TypeError):  # a union adds its member's name
             value = value[step] if hasattr(value, "__getitem__") else getattr(value, step)
-    config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})
-    return bool(config.get("extra"))
+    return value
+
+
+def _extra_rules(value: Any, schema: Any) -> set[str | None]:
+    """Return the setting `extra` of a value's class, or of each TypedDict that has a dict's keys.
+
+    A dict does not know its TypedDict, so the candidates come from pydantic's `schema`.
+    """
+    if not isinstance(value, dict):
+        config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})
+        return {config.get("extra")}
+    return {
+        one.get("config", {}).get("extra_fields_behavior")
+        for one in _schemas(schema)
+        if one.get("type") == "typed-dict"
+        and value.keys() <= one["fields"].keys()
+        and all(name in value for name, field in one["fields"].items() if field.get("required"))
+    }
+
+
+def _all_set(rules: set[str | None]) -> bool:
+    return bool(rules) and None not in rules
+
+
+def _schemas(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield a pydantic core schema and the schemas within it."""
+    if isinstance(schema, dict):
+        if isinstance(schema.get("type"), str):
+            yield schema
+        schema = list(schema.values())
+    for one in schema if isinstance(schema, list | tuple) else ():
+        yield from _schemas(one)

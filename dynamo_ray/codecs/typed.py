@@ -140,7 +140,10 @@ class _Builder:
         if scope.model:
             from pydantic import TypeAdapter
 
-            adapter = TypeAdapter(hint, config={"arbitrary_types_allowed": True})
+            config: Any = {"arbitrary_types_allowed": True}
+            if scope.model.model_config.get("extra") == "ignore":
+                config["extra"] = "ignore"  # for the TypedDicts within the field
+            adapter = TypeAdapter(hint, config=config)
             self.may_hold_enum = True
             return records.PydanticField(adapter)
         place = "" if scope.field == _name(hint) else f" in {scope.field}"

@@ -398,3 +398,45 @@ def test_enum_that_comes_first_in_a_union_accepts_members_and_values() -> None:
 def test_model_with_use_enum_values_accepts_members_within_a_default() -> None:
     model = create_model("M", all=(list[Color], [Color.red]), __config__={"use_enum_values": True})
     assert round_trip(model, model()).all == ["red"]
+
+
+class WithInit(BaseModel):
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
+def old_typed_dict(extra: str | None = None) -> Any:
+    class Old(typing_extensions.TypedDict):
+        name: str
+
+    return pydantic.with_config(extra=extra)(Old) if extra else Old
+
+
+def rewrite(kind: Any, stored: Any) -> Any:
+    return OBJECTS.decode(codec(kind).encode(codec(kind).decode(OBJECTS.encode(stored))))
+
+
+KNOWN, UNKNOWN = {"name": "a"}, {"name": "a", "size": 1}
+
+
+@pytest.mark.parametrize("inner, outer", [("ignore", None), (None, "ignore")])
+def test_typed_dict_in_a_deque_drops_unknown_fields_if_told_to(inner, outer) -> None:
+    items = collections.deque[old_typed_dict(inner)]
+    shelf = create_model("Shelf", items=items, __config__={"extra": outer})
+    assert rewrite(shelf, {"items": [UNKNOWN]}) == {"items": [KNOWN]}
+
+
+@pytest.mark.parametrize(
+    "item, known, newer",
+    [
+        (old_typed_dict(), KNOWN, UNKNOWN),
+        (tuple[old_typed_dict("ignore"), old_typed_dict()], [KNOWN] * 2, [KNOWN, UNKNOWN]),
+        (create_model("Old", name=str, __base__=WithInit), KNOWN, UNKNOWN),
+        (create_model("Old", a=old_typed_dict(), __base__=WithInit), {"a": KNOWN}, {"a": UNKNOWN}),
+    ],
+)
+def test_unknown_field_in_a_deque_is_refused_by_default(item, known, newer) -> None:
+    shelf = create_model("Shelf", items=collections.deque[item])
+    assert rewrite(shelf, {"items": [known]}) == {"items": [known]}
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        codec(shelf).decode(OBJECTS.encode({"items": [newer]}))
