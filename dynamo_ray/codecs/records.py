@@ -6,13 +6,14 @@ old program that updates a value would erase the fields that a newer program add
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, cast
 
-from dynamo_ray.codecs import objects
+from dynamo_ray.codecs import converters, objects
 from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wrong_type
 
 EXTRA_FIELDS = "extra_fields"
@@ -96,22 +97,78 @@ class Model(Instance):
             stored = self._store(value, getattr(value, "model_extra", None) or {})
             return stored["root"] if is_root else stored
         if is_root:
-            return self._validated(self.fields["root"].convert(value, False))
+            return self._validated({"root": self.fields["root"].convert(value, False)})
         fields = super().convert(value, False)
         if self.kind.model_config.get("extra") is None:
             for name in fields:
                 if name not in self.fields:
                     raise self._unknown_field(name, 'extra="allow" to its model_config')
-        return self._validated(fields, by_name=True, by_alias=False)
+        return self._validated(fields)
 
-    def _validated(self, value: Any, **options: bool) -> Any:
-        if not self.may_hold_typed_dict or self.kind.model_config.get("extra"):
+    def _validated(self, fields: dict[str, Any]) -> Any:
+        is_root, rule = self.kind.__pydantic_root_model__, self.kind.model_config.get("extra")
+        value = fields["root"] if is_root else fields
+        options = {} if is_root else {"by_name": True, "by_alias": False}
+        given = []
+        if self.may_hold_typed_dict and rule != "ignore":
+            given = [*_records((one, fields.get(name)) for name, one in self.fields.items())]
+        unknown = {
+            (record, name)
+            for record, one in given
+            if type(record) is Record
+            for name in one.keys() - record.fields.keys()
+        }
+        if not unknown:
             return construct(self.kind.model_validate, value, **options)
         # By default, pydantic would drop the unknown fields of a TypedDict.
-        made = construct(self.kind.model_validate, value, extra="allow", **options)
-        if made.model_extra is not None:
-            object.__setattr__(made, "__pydantic_extra__", None)
+        extra, before = None if rule == "forbid" else "allow", _count_fields(given)
+        made = construct(self.kind.model_validate, value, extra=extra, **options)
+        kept = [*_records((one, getattr(made, name, None)) for name, one in self.fields.items())]
+        # The option applies to models too, which must not keep a validator's stray keys.
+        for record, one in (self, made), *kept:
+            if isinstance(record, Model) and getattr(one, "model_extra", None) is not None:
+                is_stray = one is made or not any(name in one.model_extra for _, name in unknown)
+                if is_stray and one.model_config.get("extra") != "allow":
+                    object.__setattr__(one, "__pydantic_extra__", None)
+        if not extra or self.kind.__pydantic_custom_init__:  # which does not pass the option on
+            lost, schema = before - _count_fields(kept), self.kind.__pydantic_core_schema__
+            for record, name in unknown:
+                if name in lost and not _all_set(_extra_rules(record.fields, schema)):
+                    raise _erased(name)
         return made
+
+
+def _records(roots: Iterable[tuple[Converter, Any]]) -> Iterator[tuple[Record, Any]]:
+    """Yield the records within decoded values, each with every converter that may apply to it."""
+    pending, seen = list(roots), {}
+    while pending:
+        converter, value = pending.pop()
+        # The members of a recursive union would reach a value in exponentially many ways.
+        if type(value) in objects.PLAIN or (key := (id(converter), id(value))) in seen:
+            continue
+        seen[key] = value
+        match converter, value:
+            case Instance(kind=kind, fields=fields) as record, _:
+                if isinstance(value, kind):
+                    yield record, value
+                    pending += [(one, getattr(value, name, None)) for name, one in fields.items()]
+            case Record(fields=fields) as record, dict() if record.required <= value.keys():
+                yield record, value
+                pending += [(one, value.get(name)) for name, one in fields.items()]
+            case converters.Dictionary(item=item), dict():
+                pending += [(item, one) for one in value.values()]
+            case converters.Collection(item=item), list() | tuple():
+                pending += [(item, one) for one in value]
+            case converters.FixedTuple(items=items), tuple():
+                pending += zip(items, value, strict=False)
+            case converters.OneOf(members=members), _:
+                pending += [(member, value) for member in members]
+
+
+def _count_fields(records: Iterable[tuple[Record, Any]]) -> Counter[Any]:
+    """Count how many of the records have each field, wherever a validator has moved them."""
+    names = {id(one): one if isinstance(one, dict) else record.fields for record, one in records}
+    return Counter(name for fields in names.values() for name in fields)
 
 
 @dataclass

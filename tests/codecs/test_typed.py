@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
 from datetime import date, datetime
 from enum import Enum, IntEnum, StrEnum
@@ -440,3 +441,41 @@ def test_unknown_field_in_a_deque_is_refused_by_default(item, known, newer) -> N
     assert rewrite(shelf, {"items": [known]}) == {"items": [known]}
     with pytest.raises(ValueError, match="unknown field 'size'"):
         codec(shelf).decode(OBJECTS.encode({"items": [newer]}))
+
+
+@pytest.mark.parametrize("extra", [None, "allow", "ignore"])
+def test_typed_dict_in_a_model_with_init_never_drops_a_field_silently(extra) -> None:
+    items = dict[str, list[tuple[int, old_typed_dict(extra) | None]]]
+    shelf = create_model("Shelf", items=items, __base__=WithInit)
+    known, newer = ({"items": {"k": [(1, one)]}} for one in (KNOWN, UNKNOWN))
+    assert rewrite(shelf, known) == known
+    if extra is None:
+        with pytest.raises(ValueError, match="unknown field 'size'"):
+            codec(shelf).decode(OBJECTS.encode(newer))
+    else:
+        assert rewrite(shelf, newer) == (newer if extra == "allow" else known)
+
+
+def test_typed_dict_with_its_own_config_never_drops_a_field_silently() -> None:
+    item, newer = pydantic.with_config(title="Old")(old_typed_dict()), {"item": UNKNOWN}
+    assert rewrite(create_model("M", item=item, __config__={"extra": "allow"}), newer) == newer
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        rewrite(create_model("M", item=item, __config__={"extra": "forbid"}), newer)
+
+
+@pytest.mark.parametrize("item", [KNOWN, UNKNOWN])
+def test_stray_keys_from_a_validator_are_not_kept_in_a_nested_model(item) -> None:
+    stray = pydantic.BeforeValidator(lambda value: dict(value) | {"stray": 1})
+    inner = Annotated[create_model("Inner", name=str), stray]
+    stored = {"inner": KNOWN, "item": item}
+    assert rewrite(create_model("Shelf", inner=inner, item=old_typed_dict()), stored) == stored
+
+
+@pytest.mark.parametrize("base", [BaseModel, WithInit])
+def test_union_of_a_typed_dict_and_a_model_never_drops_a_field_silently(base) -> None:
+    item = create_model("Sized", name=str, size=int) | old_typed_dict()
+    for kind in item, item.__args__[1] | item.__args__[0]:
+        shelf, newer = create_model("Shelf", item=kind, __base__=base), {"item": UNKNOWN | {"n": 1}}
+        assert rewrite(shelf, {"item": UNKNOWN}) == {"item": UNKNOWN}
+        with suppress(ValueError, WrongTypeError):
+            assert rewrite(shelf, newer) == newer
