@@ -48,6 +48,7 @@ from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
+STALL_MS = 5000  # a recovery that gets no page for this long gives way to a waiting one
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -63,7 +64,7 @@ class Recovery:
 
     def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
         self.acceptor_ids = acceptor_ids
-        self.since_ms = now_ms
+        self.since_ms = self.advanced_ms = now_ms  # the last retry or page; the last page
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
         self.open_requests: dict[bytes, RecoverRegisters] = {}
         """The pending request to each owner. Replies to any other request are ignored."""
@@ -135,6 +136,7 @@ class VoteRecovery:
         """By partition, the acceptor's index and new id in a recovery that has not finished."""
         self._used: dict[int, dict[int, bytes]] = {}
         """By slot and generation, the acceptor id of the last recovery that finished."""
+        self._stalled_ms: dict[int, int] = {}  # by partition, when its recovery last gave way
         self._id = b""
         self._accepts_loss: set[int] = set()
 
@@ -158,6 +160,7 @@ class VoteRecovery:
         for partition in (self._recoveries.keys() | self._begun.keys()) - without_votes:
             self._recoveries.pop(partition, None)
             self._begun.pop(partition, None)  # the slot's next owner may vote with that id
+            self._stalled_ms.pop(partition, None)
         self._accepts_loss &= without_votes  # a later loss needs the operator's consent again
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
@@ -169,6 +172,7 @@ class VoteRecovery:
         self._accepts_loss |= lost
         for partition in lost:
             self._recoveries.pop(partition, None)
+            self._stalled_ms.pop(partition, None)
         return lost
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
@@ -176,9 +180,15 @@ class VoteRecovery:
             return []
         self.drop_ended()
         out: list[Effect] = []
-        due = sorted(self._acceptor.without_votes - self._recoveries.keys())
-        for partition in due[: max(0, MAX_RECOVERIES - len(self._recoveries))]:
-            out += self._begin(partition, now_ms)
+        waiting = sorted(
+            (self._lacks_sources(one, unreachable), self._stalled_ms.get(one, 0), one)
+            for one in self._acceptor.without_votes - self._recoveries.keys()
+        )
+        for lacks_sources, _, partition in waiting[:MAX_RECOVERIES]:
+            if len(self._recoveries) >= MAX_RECOVERIES and not lacks_sources:
+                self._drop_stalled(now_ms)
+            if len(self._recoveries) < MAX_RECOVERIES:
+                out += self._begin(partition, now_ms)
         for partition, recovery in list(self._recoveries.items()):
             if self._has_all_that_remains(partition, recovery):
                 out.append(self._recover_with_loss(partition, recovery))
@@ -186,6 +196,19 @@ class VoteRecovery:
                 recovery.since_ms = now_ms
                 out += self._request_from_others(partition, recovery, unreachable)
         return out
+
+    def _lacks_sources(self, partition: int, unreachable: frozenset[bytes]) -> bool:
+        sources = self._sources(partition) if unreachable else []
+        down = len(unreachable.intersection(sources))
+        return down > 0 and (self._may_lose(partition) or len(sources) - down < self.needed)
+
+    def _drop_stalled(self, now_ms: int) -> None:
+        """Give up one recovery that cannot finish now, such as one that awaits `accept_loss`."""
+        for partition, recovery in self._recoveries.items():
+            if now_ms - recovery.advanced_ms > STALL_MS:
+                del self._recoveries[partition]
+                self._stalled_ms[partition] = now_ms
+                return
 
     def on_peer(
         self, node: bytes, request: RecoverRegisters, reply: PeerResult, now_ms: int
@@ -206,7 +229,7 @@ class VoteRecovery:
             recovery.spares.append((node, request.after, reply))
         else:
             recovery.add_page(node, request.after, reply)
-        recovery.since_ms = now_ms
+        recovery.since_ms = recovery.advanced_ms = now_ms
         if not reply.last:
             recovery.after[node] = reply.keys[-1]
             return self._request(partition, recovery, node)
@@ -282,6 +305,7 @@ class VoteRecovery:
                 meta = meta._replace(voting_as=b"")
             yield acceptor.registers.put([acceptor.store(partition, meta)])
         self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
+        self._stalled_ms.pop(partition, None)
         if self._has_all_that_remains(partition, recovery):
             yield self._recover_with_loss(partition, recovery)
         else:
