@@ -32,7 +32,7 @@ STATE_PHRASES = {
     "silent": ("hangs", "hang"),
     "back": ("comes back", "come back"),
     "suspected": ("is not heard by all others", "are not heard by all others"),
-    "read-only": ("has no room on its disk", "have no room on their disks"),
+    "read-only": ("cannot write to its disk", "cannot write to their disks"),
     "full": ("has no memory left", "have no memory left"),
 }
 

@@ -88,12 +88,12 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
     "a disk is full": (
         [node("n1", state="read-only"), node("n2"), node("n3")],
         "warn",
-        "n1 has no room on its disk; reads and writes go on.",
+        "n1 cannot write to its disk; reads and writes go on.",
     ),
     "two disks are full": (
         [node("n1", state="read-only"), node("n2", state="read-only"), node("n3")],
         "bad",
-        "n1 and n2 have no room on their disks; new data is refused, reads and deletes go on.",
+        "n1 and n2 cannot write to their disks; new data is refused, reads and deletes go on.",
     ),
     "memory is nearly full": (
         [node("n1"), node("n2"), node("n3", memory={"is_nearly_full": True})],
