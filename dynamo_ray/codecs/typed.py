@@ -291,7 +291,7 @@ def _parts(value: Any) -> dict[Any, Any] | None:
 def _check_same(value: Any, back: Any, path: str) -> None:
     """Raise BadRequestError unless the decoded copy `back` equals `value`. NaNs are equal."""
     if type(value) is list and objects.PLAIN.issuperset(map(type, value)):
-        if type(back) is list and value == back and objects.PLAIN.issuperset(map(type, back)):
+        if type(back) is list and value == back:
             return
     parts, parts_back = _parts(value), _parts(back)
     if parts is None or parts_back is None:
@@ -316,34 +316,27 @@ def _is_same_leaf(value: Any, back: Any) -> bool:
     kind = type(value)
     if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
         return objects.encode(value) == objects.encode(back)
-    if kind in objects.PLAIN and isinstance(back, Enum) and not isinstance(back, kind):
-        return False  # True and 1.0 equal a member of an IntEnum
     return bool(value == back or (value != value and back != back))
 
 
-def _check_members(value: Any, back: Any) -> None:
-    """Raise BadRequestError if `back` has lost an enum member, which may equal its plain value."""
-    for _, kind in {*_members(value)} - {*_members(back)}:
+def _check_members(value: Any, back: Any, by_value: bool = False) -> None:
+    """Raise BadRequestError if `back` confuses an enum member with a value that equals it."""
+    kind = type(value)
+    if isinstance(value, Enum) or (kind in objects.PLAIN and isinstance(back, Enum)):
+        if isinstance(back, kind) or (by_value and kind not in objects.PLAIN):
+            return
         raise BadRequestError(
-            f"a member of {kind.__name__} would be read back as another type; store its value, or"
-            f" name {kind.__name__} first in its union"
+            f"{value!r:.60} would be read back as {back!r:.60}; store that instead, or name"
+            f" {kind.__name__} first in its union"
         )
-
-
-def _members(
-    value: Any, path: tuple[Any, ...] = (), by_value: bool = False
-) -> abc.Iterator[tuple[Any, type]]:
-    """Yield the path and class of each enum member in `value`, unless `use_enum_values` applies."""
-    if isinstance(value, Enum):
-        if not by_value:
-            yield path, type(value)
-        return
-    if _is_model(type(value)) or dataclasses.is_dataclass(value):
+    if _is_model(kind) or dataclasses.is_dataclass(value):
         by_value = getattr(value, "model_config", {}).get("use_enum_values", False)
-    if isinstance(value, set | frozenset):
-        value = dict.fromkeys(value)
-    for key, part in (_parts(list(value) if isinstance(value, deque) else value) or {}).items():
-        if type(key) not in objects.PLAIN:
-            yield from _members(key, (path, key, "key"), by_value)
-        if type(part) not in objects.PLAIN:
-            yield from _members(part, (path, key), by_value)
+    parts, parts_back = (
+        dict.fromkeys(one) if isinstance(one, set | frozenset) else _parts(one) or {}
+        for one in (list(one) if isinstance(one, deque) else one for one in (value, back))
+    )
+    items_back = {item[0]: item for item in parts_back.items()}
+    for item in parts.items():
+        for one, other in zip(item, items_back.get(item[0], ()), strict=False):
+            if type(one) not in objects.PLAIN or type(other) not in objects.PLAIN:
+                _check_members(one, other, by_value)

@@ -384,6 +384,9 @@ Queue = create_model("Queue", items=collections.deque[str | Color])
         (Literal["red", Color.red], Color.red),
         (Queue, Queue(items=[Color.red])),
         (list[Level | bool], [True]),
+        (set[Level | bool], {True}),
+        (dict[Level | float, int], {1.0: 1}),
+        (frozenset[tuple[Level | bool, int]], frozenset({(True, 1)})),
     ],
 )
 def test_enum_member_is_not_confused_with_an_equal_value(kind: Any, value: Any) -> None:
