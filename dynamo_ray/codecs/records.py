@@ -6,18 +6,19 @@ old program that updates a value would erase the fields that a newer program add
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import cached_property
+from copy import copy
+from dataclasses import dataclass, is_dataclass
 from typing import Any, cast
 
-from dynamo_ray.codecs import converters, objects
+from dynamo_ray.codecs import objects
 from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wrong_type
 
 EXTRA_FIELDS = "extra_fields"
 _UNKNOWN = Converter()
+_SEQUENCES = list, tuple, deque, set, frozenset
 
 
 class Record(Converter):
@@ -89,7 +90,7 @@ class Dataclass(Instance):
 class Model(Instance):
     """Converts a pydantic model to and from a dict of its fields, ignoring aliases/serializers."""
 
-    may_hold_typed_dict = False
+    may_drop_keys = False  # whether pydantic may take a stored dict for a record
 
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__
@@ -97,78 +98,40 @@ class Model(Instance):
             stored = self._store(value, getattr(value, "model_extra", None) or {})
             return stored["root"] if is_root else stored
         if is_root:
-            return self._validated({"root": self.fields["root"].convert(value, False)})
+            return self._validated(self.fields["root"].convert(value, False))
         fields = super().convert(value, False)
         if self.kind.model_config.get("extra") is None:
             for name in fields:
                 if name not in self.fields:
                     raise self._unknown_field(name, 'extra="allow" to its model_config')
-        return self._validated(fields)
+        return self._validated(fields, by_name=True, by_alias=False)
 
-    def _validated(self, fields: dict[str, Any]) -> Any:
-        is_root, rule = self.kind.__pydantic_root_model__, self.kind.model_config.get("extra")
-        value = fields["root"] if is_root else fields
-        options = {} if is_root else {"by_name": True, "by_alias": False}
-        given = []
-        if self.may_hold_typed_dict and rule != "ignore":
-            given = [*_records((one, fields.get(name)) for name, one in self.fields.items())]
-        unknown = {
-            (record, name)
-            for record, one in given
-            if type(record) is Record
-            for name in one.keys() - record.fields.keys()
-        }
-        if not unknown:
-            return construct(self.kind.model_validate, value, **options)
-        # By default, pydantic would drop the unknown fields of a TypedDict.
-        extra, before = None if rule == "forbid" else "allow", _count_fields(given)
-        made = construct(self.kind.model_validate, value, extra=extra, **options)
-        kept = [*_records((one, getattr(made, name, None)) for name, one in self.fields.items())]
-        # The option applies to models too, which must not keep a validator's stray keys.
-        for record, one in (self, made), *kept:
-            if isinstance(record, Model) and getattr(one, "model_extra", None) is not None:
-                is_stray = one is made or not any(name in one.model_extra for _, name in unknown)
-                if is_stray and one.model_config.get("extra") != "allow":
-                    object.__setattr__(one, "__pydantic_extra__", None)
-        if not extra or self.kind.__pydantic_custom_init__:  # which does not pass the option on
-            lost, schema = before - _count_fields(kept), self.kind.__pydantic_core_schema__
-            for record, name in unknown:
-                if name in lost and not _all_set(_extra_rules(record.fields, schema)):
-                    raise _erased(name)
+    def _validated(self, value: Any, **options: bool) -> Any:
+        validate, rule = self.kind.model_validate, self.kind.model_config.get("extra")
+        if rule == "ignore" or not self.may_drop_keys:
+            return construct(validate, value, **options)
+        try:
+            made = _validate_copy(validate, value, **options)
+        except MismatchError:
+            if rule == "forbid":
+                raise
+            made = None
+        erased = {name for _, name in _dropped(value, made, skips_equal=True)}
+        if made is not None and not erased:
+            return made
+        # By default, pydantic drops or refuses the unknown fields of a TypedDict.
+        full = _validate_copy(validate, value, extra="allow", **options)
+        unknown = [(record, name) for record, name in _dropped(full, made) if name in erased]
+        if made is None or (unknown and rule != "forbid"):
+            made, unknown = full, []
+            # The option applies to models too, which must not keep a validator's stray keys.
+            for one, _ in _pairs(made, value):
+                if hasattr(type(one), "model_extra") and one.model_config.get("extra") != "allow":
+                    if one is made or erased.isdisjoint(one.model_extra or ()):
+                        object.__setattr__(one, "__pydantic_extra__", None)
+        unknown += _dropped_by_init(value, made)
+        _refuse_erased(unknown, erased, self.kind.__pydantic_core_schema__)
         return made
-
-
-def _records(roots: Iterable[tuple[Converter, Any]]) -> Iterator[tuple[Record, Any]]:
-    """Yield the records within decoded values, each with every converter that may apply to it."""
-    pending, seen = list(roots), {}
-    while pending:
-        converter, value = pending.pop()
-        # The members of a recursive union would reach a value in exponentially many ways.
-        if type(value) in objects.PLAIN or (key := (id(converter), id(value))) in seen:
-            continue
-        seen[key] = value
-        match converter, value:
-            case Instance(kind=kind, fields=fields) as record, _:
-                if isinstance(value, kind):
-                    yield record, value
-                    pending += [(one, getattr(value, name, None)) for name, one in fields.items()]
-            case Record(fields=fields) as record, dict() if record.required <= value.keys():
-                yield record, value
-                pending += [(one, value.get(name)) for name, one in fields.items()]
-            case converters.Dictionary(item=item), dict():
-                pending += [(item, one) for one in value.values()]
-            case converters.Collection(item=item), list() | tuple():
-                pending += [(item, one) for one in value]
-            case converters.FixedTuple(items=items), tuple():
-                pending += zip(items, value, strict=False)
-            case converters.OneOf(members=members), _:
-                pending += [(member, value) for member in members]
-
-
-def _count_fields(records: Iterable[tuple[Record, Any]]) -> Counter[Any]:
-    """Count how many of the records have each field, wherever a validator has moved them."""
-    names = {id(one): one if isinstance(one, dict) else record.fields for record, one in records}
-    return Counter(name for fields in names.values() for name in fields)
 
 
 @dataclass
@@ -178,11 +141,12 @@ class PydanticField(Converter):
     adapter: Any
 
     def convert(self, value: Any, storing: bool) -> Any:
-        valid = construct(self.adapter.validate_python, value)
         if not storing:
+            valid = _validate_copy(self.adapter.validate_python, value)
             if isinstance(value, list | dict):
                 self._refuse_dropped_fields(value, valid)
             return valid
+        valid = construct(self.adapter.validate_python, value)
         with suppress(TypeError):
             objects.encode(value)
             return value
@@ -190,51 +154,121 @@ class PydanticField(Converter):
 
     def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:
         """Raise MismatchError if `stored` has an unknown field that writing `valid` would erase."""
-        unknown = []
+        validate, erased = self.adapter.validate_python, None
+        with suppress(ValueError, ArithmeticError):  # JSON cannot hold every value
+            twin = _validate_copy(validate, stored)  # dumping would exhaust an iterator
+            # A write restores some fields that validation does not know, such as computed ones.
+            written = construct(self.adapter.dump_python, twin, mode="json", warnings=False)
+            if not (erased := {name for _, name in _dropped(stored, written, skips_equal=True)}):
+                return
+        unknown = [*_dropped_by_init(stored, valid)]
+        with suppress(MismatchError):
+            unknown += _dropped(_validate_copy(validate, stored, extra="allow"), valid)
+        # Only pydantic sees the unknown fields of a dataclass, or within a custom container.
         try:
-            self.adapter.validate_python(stored, extra="forbid")
+            validate(_copy(stored), extra="forbid")
         except ValueError as error:
             kinds = "extra_forbidden", "unexpected_keyword_argument"
-            unknown = [one["loc"] for one in cast(Any, error).errors() if one["type"] in kinds]
-        if not unknown and not self.has_custom_init:
-            return
-        # A write restores some fields that validation does not know, such as computed ones.
-        erased = unknown
-        with suppress(ValueError):  # JSON cannot hold every value
-            copy = self.adapter.validate_python(stored)  # dumping would exhaust an iterator
-            erased = [*_missing_paths(stored, self.adapter.dump_python(copy, mode="json"))]
-        names, schema = {path[-1] for path in erased}, self.adapter.core_schema
-        for *path, name in unknown:
-            if name in names and not _all_set(_extra_rules(_part(valid, path), schema)):
-                raise _erased(name)
-        for *path, name in erased if self.has_custom_init else ():  # which hides unknown fields
-            if None in _extra_rules(_part(valid, path), schema):
-                raise _erased(name)
-
-    @cached_property
-    def has_custom_init(self) -> bool:
-        return any(one.get("custom_init") for one in _schemas(self.adapter.core_schema))
+            found = {name for _, name in unknown}
+            for *path, name in (e["loc"] for e in cast(Any, error).errors() if e["type"] in kinds):
+                if is_dataclass(record := _part(valid, path)) or name not in found:
+                    unknown.append((record, name))
+        _refuse_erased(unknown, erased, self.adapter.core_schema)
 
 
-def _erased(name: Any) -> MismatchError:
-    return MismatchError(
-        f"holds the unknown field {name!r:.60}, which a write would erase; add that field, or set"
-        ' extra="allow" in the pydantic config of its class'
-    )
+def _validate_copy(validate: Callable[..., Any], value: Any, **options: Any) -> Any:
+    return construct(validate, _copy(value), **options)
 
 
-def _missing_paths(old: Any, new: Any, *path: Any) -> Iterator[tuple[Any, ...]]:
-    """Yield the paths of the dict keys that `old` has and `new` lacks at the same place."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        for name, value in old.items():
-            key = name if name in new else str(name)  # JSON has only strings as keys
-            if key in new:
-                yield from _missing_paths(value, new[key], *path, key)
-            else:
-                yield *path, name
-    elif isinstance(old, list) and isinstance(new, list):
-        for index, (one, other) in enumerate(zip(old, new, strict=False)):
-            yield from _missing_paths(one, other, *path, index)
+def _copy(value: Any) -> Any:
+    """Copy the containers in `value`, because a validator may take its input apart."""
+    kind, plain = type(value), objects.PLAIN
+    if kind is dict:
+        return {name: one if type(one) in plain else _copy(one) for name, one in value.items()}
+    if kind is list or kind is tuple:
+        return kind(value if plain.issuperset(map(type, value)) else map(_copy, value))
+    return copy(value) if isinstance(value, dict | deque | set) else value
+
+
+def _refuse_erased(unknown: list[tuple[Any, Any]], erased: set[Any] | None, schema: Any) -> None:
+    """Raise MismatchError if a write erases an unknown field of a record that has no `extra`."""
+    for record, name in unknown:
+        if record is not None and (erased is None or name in erased):
+            if not _has_rule_for_extra(record, schema):
+                raise MismatchError(
+                    f"holds the unknown field {name!r:.60}, which a write would erase; add that"
+                    ' field, or set extra="allow" in the pydantic config of its class'
+                )
+
+
+def _parts(value: Any) -> dict[Any, Any]:
+    """Return {index or name: item} for a container or a record, and {} for any other value."""
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, _SEQUENCES):
+        return dict(enumerate(value))
+    if hasattr(type(value), "model_extra"):
+        return {**vars(value), **(value.model_extra or {})}
+    names = value.__dataclass_fields__ if is_dataclass(value) else ()
+    return {name: getattr(value, name, None) for name in names}
+
+
+def _pairs(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any, Any]]:
+    """Yield the parts of `old`, each with its counterpart in `new` or None, unless identical.
+
+    `skips_equal` is faster, but a record's own `__eq__` can overlook fields.
+    """
+    pending, seen = [(old, new)], set()
+    while pending:
+        old, new = pending.pop()
+        if old is new or (key := (id(old), id(new))) in seen:  # a validator can create a cycle
+            continue
+        seen.add(key)
+        if skips_equal and type(old) in (dict, list):
+            with suppress(ValueError, TypeError, RuntimeError):  # from comparing arrays
+                if type(new) is type(old) and old == new:
+                    continue
+        if _is_root_model(new) and not _is_root_model(old):
+            old = {"root": old}
+        yield old, new
+        if before := _parts(old):
+            after = _parts_like(old, new)
+            pending += [(one, after.get(k, after.get(str(k)))) for k, one in before.items()]
+
+
+def _is_root_model(value: Any) -> bool:
+    return getattr(type(value), "__pydantic_root_model__", False)
+
+
+def _parts_like(old: Any, new: Any) -> dict[Any, Any]:
+    """Return the parts of `new`, also under the keys that they may have in `old`."""
+    parts = _parts(new)
+    if isinstance(old, dict) and isinstance(new, tuple):
+        return dict(zip(getattr(new, "_fields", ()), new, strict=False))
+    if isinstance(old, dict) and not old.keys() <= parts.keys():
+        if isinstance(new, OrderedDict) and len(old) == len(new):  # pydantic converted the keys
+            return dict(zip(old, new.values(), strict=True))
+        return {str(key): one for key, one in parts.items()} | parts  # JSON has only str as keys
+    return parts
+
+
+def _dropped(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any, Any]]:
+    """Yield each key or field that `old` has and `new` lacks, as (part of `new`, name)."""
+    for before, after in _pairs(old, new, skips_equal):
+        if not isinstance(before, _SEQUENCES) and (names := _parts(before)):
+            kept = _parts_like(before, after)
+            yield from ((after, k) for k in names if k not in kept and str(k) not in kept)
+
+
+def _dropped_by_init(old: Any, new: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the unknown fields in models whose own `__init__` hides the option `extra`."""
+    for fields, model in _pairs(old, new):
+        if getattr(kind := type(model), "__pydantic_custom_init__", False):
+            fields = _parts(fields)["root"] if _is_root_model(model) else fields
+            validate, full = kind.__pydantic_validator__.validate_python, object.__new__(kind)
+            with suppress(MismatchError):  # `__init__` converts an older form
+                _validate_copy(validate, fields, self_instance=full, extra="allow")
+                yield from _dropped(full, model)
 
 
 def _part(value: Any, path: list[Any]) -> Any:
@@ -246,25 +280,22 @@ def _part(value: Any, path: list[Any]) -> Any:
     return value
 
 
-def _extra_rules(value: Any, schema: Any) -> set[str | None]:
-    """Return the setting `extra` of a value's class, or of each TypedDict that has a dict's keys.
+def _has_rule_for_extra(value: Any, schema: Any) -> bool:
+    """Return whether a value's class, or each TypedDict that has a dict's keys, sets `extra`.
 
     A dict does not know its TypedDict, so the candidates come from pydantic's `schema`.
     """
     if not isinstance(value, dict):
         config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})
-        return {config.get("extra")}
-    return {
+        return bool(config.get("extra"))
+    rules = [
         one.get("config", {}).get("extra_fields_behavior")
         for one in _schemas(schema)
         if one.get("type") == "typed-dict"
         and value.keys() <= one["fields"].keys()
         and all(name in value for name, field in one["fields"].items() if field.get("required"))
-    }
-
-
-def _all_set(rules: set[str | None]) -> bool:
-    return bool(rules) and None not in rules
+    ]
+    return bool(rules) and all(rules)
 
 
 def _schemas(schema: Any) -> Iterator[dict[str, Any]]:

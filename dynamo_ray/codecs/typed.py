@@ -105,6 +105,7 @@ class _Builder:
     def __init__(self) -> None:
         self.reads_back = False
         self.may_hold_enum = False
+        self.has_union = False
         # Records and aliases can refer to themselves. Their arguments may be unhashable.
         self._named: list[tuple[Any, Converter]] = []
 
@@ -133,6 +134,7 @@ class _Builder:
             return converters.Choice(args)
         if kind is typing.Union or kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
+            self.has_union |= len(members) > 1
             self.reads_back |= len(members) > 1 or isinstance(members[0], converters.EnumMember)
             return converters.OneOf(members, NoneType in args)
         if isinstance(kind, type) and (built := self._class(kind, args, scope)):
@@ -213,7 +215,8 @@ class _Builder:
             scope = _Scope(f"{_name(kind)}.{name}", variables, model)
             record.fields[name] = self.build(hint, scope)
         if isinstance(record, records.Model):
-            record.may_hold_typed_dict = any(type(one) is records.Record for _, one in self._named)
+            has_typed_dict = any(type(one) is records.Record for _, one in self._named)
+            record.may_drop_keys = has_typed_dict or self.has_union
         return record
 
 

@@ -482,3 +482,82 @@ def test_union_of_a_typed_dict_and_a_model_never_drops_a_field_silently(base) ->
         assert rewrite(shelf, {"item": UNKNOWN}) == {"item": UNKNOWN}
         with suppress(ValueError, WrongTypeError):
             assert rewrite(shelf, newer) == newer
+
+
+def consume(value: dict[str, Any]) -> dict[str, Any]:
+    return {name: value.pop(name) for name in list(value)}
+
+
+class Comparable(WithInit):
+    def __eq__(self, other: object) -> bool:
+        return True
+
+
+Old = old_typed_dict()
+OldModel = create_model("OldModel", name=str)
+Lenient = create_model("Lenient", name=str, __config__={"extra": "ignore"})
+
+
+@pytest.mark.parametrize(
+    "item, wrap",
+    [
+        (dict[str, Any] | Old, dict),
+        (tuple[Lenient, dict[str, Any] | Old], lambda one: [one, one]),
+        (tuple[Lenient, Twin], lambda one: [one, one]),
+        (NamedTuple("Pair", [("first", Old)]), lambda one: {"first": one}),
+        (Annotated[Old, pydantic.BeforeValidator(consume)], dict),
+        (create_model("Same", name=str, __base__=Comparable), dict),
+        (
+            collections.OrderedDict[Size, create_model("Made", name=str, __base__=WithInit)],
+            lambda one: {"s": one},
+        ),
+    ],
+)
+def test_unknown_field_is_found_in_any_shape_within_a_deque(item, wrap) -> None:
+    shelf = codec(create_model("Shelf", items=collections.deque[item]))
+    shelf.decode(OBJECTS.encode({"items": [wrap(KNOWN)]}))
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        shelf.decode(OBJECTS.encode({"items": [wrap(UNKNOWN)]}))
+
+
+@pytest.mark.parametrize("item", [Old | OldModel, OldModel | Old])
+def test_union_in_a_model_that_forbids_extra_fields_refuses_them(item) -> None:
+    shelf = create_model("Shelf", item=item, __config__={"extra": "forbid"})
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        codec(shelf).decode(OBJECTS.encode({"item": UNKNOWN}))
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        Annotated[OldModel | dict[str, Any], Field(union_mode="left_to_right")],
+        Annotated[Old, pydantic.BeforeValidator(consume)],
+    ],
+)
+def test_model_keeps_the_stored_keys_that_pydantic_would_drop(item) -> None:
+    assert rewrite(create_model("Shelf", item=item), {"item": UNKNOWN}) == {"item": UNKNOWN}
+
+
+def test_own_code_can_rename_a_field_in_a_model_with_init() -> None:
+    def rename(value: dict[str, Any]) -> dict[str, Any]:
+        return {"name": value["title"]} if "title" in value else value
+
+    class Renaming(OldModel):
+        def __init__(self, **fields: Any) -> None:
+            super().__init__(**rename(fields))
+
+    renamed = Annotated[Old, pydantic.BeforeValidator(rename)]
+    for items, rest in (list[renamed], {"name": ""}), (collections.deque[Renaming], {}):
+        shelf = create_model("Shelf", items=items, __base__=WithInit)
+        assert rewrite(shelf, {"items": [{"title": "a"} | rest]}) == {"items": [KNOWN]}
+
+
+def test_unknown_field_is_refused_within_a_container_that_pydantic_does_not_know() -> None:
+    boxed = Annotated[
+        collections.deque[OldModel],
+        pydantic.AfterValidator(lambda items: SimpleNamespace(items=items)),
+        pydantic.WrapSerializer(lambda box, dump: dump(box.items)),
+    ]
+    shelf = codec(create_model("Shelf", items=collections.deque[boxed]))
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        shelf.decode(OBJECTS.encode({"items": [[UNKNOWN]]}))
