@@ -49,6 +49,7 @@ from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 MAX_RECOVERIES = 8
 RETRY_MS = 500
 STALL_MS = 5000  # a recovery that gets no page for this long gives way to a waiting one
+STALLED_PAUSE_MS = 300_000  # it displaces no other for this long, as it must copy all keys again
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -64,7 +65,8 @@ class Recovery:
 
     def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
         self.acceptor_ids = acceptor_ids
-        self.since_ms = self.advanced_ms = now_ms  # the last retry or page; the last page
+        self.since_ms = now_ms  # when the last page arrived or the last retry began
+        self.advanced_ms = now_ms  # when the last page arrived
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
         self.open_requests: dict[bytes, RecoverRegisters] = {}
         """The pending request to each owner. Replies to any other request are ignored."""
@@ -184,8 +186,9 @@ class VoteRecovery:
             (self._lacks_sources(one, unreachable), self._stalled_ms.get(one, 0), one)
             for one in self._acceptor.without_votes - self._recoveries.keys()
         )
-        for lacks_sources, _, partition in waiting[:MAX_RECOVERIES]:
-            if len(self._recoveries) >= MAX_RECOVERIES and not lacks_sources:
+        for lacks_sources, stalled_ms, partition in waiting[:MAX_RECOVERIES]:
+            is_due = not stalled_ms or now_ms - stalled_ms > STALLED_PAUSE_MS
+            if len(self._recoveries) >= MAX_RECOVERIES and is_due and not lacks_sources:
                 self._drop_stalled(now_ms)
             if len(self._recoveries) < MAX_RECOVERIES:
                 out += self._begin(partition, now_ms)
@@ -198,6 +201,7 @@ class VoteRecovery:
         return out
 
     def _lacks_sources(self, partition: int, unreachable: frozenset[bytes]) -> bool:
+        """Return whether a recovery cannot finish without a node that is unreachable."""
         sources = self._sources(partition) if unreachable else []
         down = len(unreachable.intersection(sources))
         return down > 0 and (self._may_lose(partition) or len(sources) - down < self.needed)
@@ -205,7 +209,7 @@ class VoteRecovery:
     def _drop_stalled(self, now_ms: int) -> None:
         """Give up one recovery that cannot finish now, such as one that awaits `accept_loss`."""
         for partition, recovery in self._recoveries.items():
-            if now_ms - recovery.advanced_ms > STALL_MS:
+            if now_ms - recovery.advanced_ms > STALL_MS and not recovery.open_requests:
                 del self._recoveries[partition]
                 self._stalled_ms[partition] = now_ms
                 return

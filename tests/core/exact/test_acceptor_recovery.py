@@ -26,7 +26,8 @@ class Cluster:
     """Five nodes, of which ME and BROKEN have lost their disks. Only ME recovers."""
 
     def __init__(self, down=frozenset()):
-        self.down, self.now_ms, self.requests, self.owners = down, 1, Counter(), {}
+        self.down, self.now_ms, self.copies, self.owners = frozenset(down), 1, Counter(), {}
+        self.held = None  # a list, while replies are delayed
         for node in NODES:
             maps = [{} for _ in range(PARTITIONS)]
             owner = self.owners[node] = ExactOwner(node, PLACEMENT.config.settings, PLACEMENT, maps)
@@ -38,13 +39,15 @@ class Cluster:
         for effect in effects:
             if isinstance(effect, PersistVotes):
                 self.do(node, owner.on_synced(effect.position))
+            elif isinstance(effect, Reply) and self.held is not None:
+                self.held.append((node, effect))
             elif isinstance(effect, Reply):
                 self.do(ME, self.owners[ME].on_peer(node, effect.to, effect.message, self.now_ms))
             elif isinstance(effect, Send) and effect.node in self.down:
                 self.do(ME, owner.on_peer(effect.node, effect.message, None, self.now_ms))
             elif isinstance(effect, Send):
                 request, peer = effect.message, self.owners[effect.node]
-                self.requests[request.partition] += 1
+                self.copies[request.partition] += effect.node != BROKEN
                 self.do(effect.node, peer.on_request(request, request, 0, self.now_ms))
 
     def lacking_after(self, for_ms):
@@ -55,16 +58,31 @@ class Cluster:
         return self.owners[ME].acceptor.without_votes
 
 
-@pytest.mark.parametrize("down", [frozenset(), frozenset([BROKEN])], ids=["lost too", "down"])
+EACH_FAULT = pytest.mark.parametrize("down", [frozenset(), {BROKEN}], ids=["lost too", "down"])
+
+
+@EACH_FAULT
 def test_node_recovers_all_partitions_except_those_shared_with_a_broken_owner(down):
     assert MAX_RECOVERIES < len(SHARED) < len(PLACEMENT.owned(ME))
     assert Cluster(down).lacking_after(4 * STALL_MS) == SHARED
 
 
-def test_partitions_are_not_copied_again_and_again_while_an_owner_is_down():
-    cluster = Cluster(frozenset([BROKEN]))
-    cluster.lacking_after(4 * STALL_MS)
-    assert max(cluster.requests[partition] for partition in SHARED) == 1
+@EACH_FAULT
+def test_partitions_are_not_copied_again_and_again_while_an_owner_is_broken(down):
+    cluster = Cluster(down)
+    cluster.lacking_after(12 * STALL_MS)
+    assert max(cluster.copies[partition] for partition in SHARED) <= 2
+
+
+def test_recovery_waits_for_a_slow_reply():
+    cluster = Cluster()
+    cluster.held = []
+    cluster.lacking_after(2 * STALL_MS)
+    held, cluster.held = cluster.held, None
+    assert len(held) == 2 * MAX_RECOVERIES, "no other recovery has begun"
+    for node, reply in held:
+        cluster.do(node, [reply])
+    assert cluster.lacking_after(4 * STALL_MS) == SHARED
 
 
 def test_accepting_the_loss_of_one_partition_recovers_it_while_many_others_wait():
@@ -72,3 +90,9 @@ def test_accepting_the_loss_of_one_partition_recovers_it_while_many_others_wait(
     cluster.lacking_after(STALL_MS // 2)
     assert cluster.owners[ME].accept_loss([max(SHARED)])
     assert cluster.lacking_after(4 * STALL_MS) == SHARED - {max(SHARED)}
+
+
+def test_partitions_that_need_an_unreachable_owner_displace_no_others():
+    cluster = Cluster({BROKEN})
+    cluster.lacking_after(12 * STALL_MS)
+    assert sum(cluster.copies[partition] for partition in SHARED) <= MAX_RECOVERIES
