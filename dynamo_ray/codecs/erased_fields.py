@@ -32,7 +32,10 @@ def copy_containers(value: Any) -> Any:
 
 
 def refuse_erased(unknown: list[tuple[Any, Any]], erased: set[Any] | None, schema: Any) -> None:
-    """Raise MismatchError if a write erases an unknown field of a record that has no `extra`."""
+    """Raise MismatchError if a write would erase an unknown field that `extra` does not cover.
+
+    `erased` has the names that a write would erase. If it is None, they all count as erased.
+    """
     for record, name in unknown:
         if record is not None and (erased is None or name in erased):
             if not _has_rule_for_extra(record, schema):
@@ -109,7 +112,8 @@ def dropped_by_init(old: Any, new: Any) -> Iterator[tuple[Any, Any]]:
             validate, full = kind.__pydantic_validator__.validate_python, object.__new__(kind)
             with suppress(MismatchError):  # `__init__` converts an older form
                 validate_copy(validate, fields, self_instance=full, extra="allow")
-                yield from dropped(full, model)
+                validate_copy(validate, fields, self_instance=(plain := object.__new__(kind)))
+                yield from dropped(full, plain)
 
 
 def part_at(value: Any, path: list[Any]) -> Any:

@@ -95,7 +95,8 @@ class Dataclass(Instance):
 class Model(Instance):
     """Converts a pydantic model to and from a dict of its fields, ignoring aliases/serializers."""
 
-    may_drop_keys = False  # whether pydantic may take a stored dict for a record
+    # In both cases, pydantic may take a stored dict for a record, and drop its unknown keys.
+    may_hold_typed_dict = may_hold_union_of_records = False
 
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__
@@ -112,15 +113,13 @@ class Model(Instance):
         return self._validated(fields, by_name=True, by_alias=False)
 
     def _validated(self, value: Any, **options: bool) -> Any:
+        """Return the model for the stored fields. Its TypedDicts keep unknown keys, or it fails."""
         validate, rule = self.kind.model_validate, self.kind.model_config.get("extra")
-        if rule == "ignore" or not self.may_drop_keys:
+        if rule == "ignore" or not (self.may_hold_typed_dict or self.may_hold_union_of_records):
             return construct(validate, value, **options)
-        try:
+        made = None
+        if rule or not self.may_hold_typed_dict:
             made = validate_copy(validate, value, **options)
-        except MismatchError:
-            if rule == "forbid":
-                raise
-            made = None
         erased = {name for _, name in dropped(value, made, skips_equal=True)}
         if made is not None and not erased:
             return made

@@ -7,7 +7,7 @@ import inspect
 import re
 import sys
 import typing
-from collections import abc, deque
+from collections import abc
 from enum import Enum
 from functools import lru_cache
 from types import NoneType, UnionType
@@ -38,16 +38,12 @@ class TypedCodec:
     name: str
     converter: Converter
     reads_back: bool
-    may_hold_enum: bool = False
 
     def encode(self, value: Any) -> bytes:
         try:
             data = objects.encode(self.converter.convert(value, True))
             if self.reads_back:
-                back = self.decode(data)
-                _check_same(value, back, "value")
-                if self.may_hold_enum:
-                    _check_members(value, back)
+                _check_same(value, self.decode(data), "value")
         except MismatchError as error:
             raise WrongTypeError(str(error)) from error
         return data
@@ -75,7 +71,7 @@ def _for_type(kind: Any, name: str) -> TypedCodec:
             f"cannot resolve the annotations of {name} ({error}); define or import their types at"
             " the top level of the module, or create the client there and pass it to the task"
         ) from error
-    return TypedCodec(name, converter, builder.reads_back, builder.may_hold_enum)
+    return TypedCodec(name, converter, builder.reads_back)
 
 
 def _name(kind: Any) -> str:
@@ -104,8 +100,7 @@ class _Builder:
 
     def __init__(self) -> None:
         self.reads_back = False
-        self.may_hold_enum = False
-        self.has_union = False
+        self.has_union_of_records = False
         # Records and aliases can refer to themselves. Their arguments may be unhashable.
         self._named: list[tuple[Any, Converter]] = []
 
@@ -128,13 +123,12 @@ class _Builder:
         if args and getattr(kind, "__name__", None) in _QUALIFIERS:
             return self.build(args[0], scope)
         if kind is typing.Literal:
-            if any(isinstance(arg, Enum) for arg in args):
-                self.may_hold_enum = True
-                self.reads_back |= len(args) > 1
             return converters.Choice(args)
         if kind is typing.Union or kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
-            self.has_union |= len(members) > 1
+            scalars = converters.Leaf, converters.Choice, converters.EnumMember
+            has_records = not all(isinstance(one, scalars) for one in members)
+            self.has_union_of_records |= len(members) > 1 and has_records
             self.reads_back |= len(members) > 1 or isinstance(members[0], converters.EnumMember)
             return converters.OneOf(members, NoneType in args)
         if isinstance(kind, type) and (built := self._class(kind, args, scope)):
@@ -146,7 +140,6 @@ class _Builder:
             if scope.model.model_config.get("extra") == "ignore":
                 config["extra"] = "ignore"  # for the TypedDicts within the field
             adapter = TypeAdapter(hint, config=config)
-            self.may_hold_enum = True
             return records.PydanticField(adapter)
         place = "" if scope.field == _name(hint) else f" in {scope.field}"
         raise BadRequestError(
@@ -164,7 +157,6 @@ class _Builder:
             key, item = args or (Any, Any)
             return converters.Dictionary(self._hashable(key, scope), self.build(item, scope))
         if issubclass(kind, Enum):
-            self.may_hold_enum = True
             by_value = scope.model and scope.model.model_config.get("use_enum_values")
             return converters.EnumMember(kind, bool(by_value))
         if objects.is_leaf_type(kind):
@@ -215,8 +207,8 @@ class _Builder:
             scope = _Scope(f"{_name(kind)}.{name}", variables, model)
             record.fields[name] = self.build(hint, scope)
         if isinstance(record, records.Model):
-            has_typed_dict = any(type(one) is records.Record for _, one in self._named)
-            record.may_drop_keys = has_typed_dict or self.has_union
+            record.may_hold_typed_dict = any(type(one) is records.Record for _, one in self._named)
+            record.may_hold_union_of_records = self.has_union_of_records
         return record
 
 
@@ -320,26 +312,3 @@ def _is_same_leaf(value: Any, back: Any) -> bool:
     if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
         return objects.encode(value) == objects.encode(back)
     return bool(value == back or (value != value and back != back))
-
-
-def _check_members(value: Any, back: Any, by_value: bool = False) -> None:
-    """Raise BadRequestError if `back` confuses an enum member with a value that equals it."""
-    kind = type(value)
-    if isinstance(value, Enum) or (kind in objects.PLAIN and isinstance(back, Enum)):
-        if isinstance(back, kind) or (by_value and kind not in objects.PLAIN):
-            return
-        raise BadRequestError(
-            f"{value!r:.60} would be read back as {back!r:.60}; store that instead, or name"
-            f" {kind.__name__} first in its union"
-        )
-    if _is_model(kind) or dataclasses.is_dataclass(value):
-        by_value = getattr(value, "model_config", {}).get("use_enum_values", False)
-    parts, parts_back = (
-        dict.fromkeys(one) if isinstance(one, set | frozenset) else _parts(one) or {}
-        for one in (list(one) if isinstance(one, deque) else one for one in (value, back))
-    )
-    items_back = {item[0]: item for item in parts_back.items()}
-    for item in parts.items():
-        for one, other in zip(item, items_back.get(item[0], ()), strict=False):
-            if type(one) not in objects.PLAIN or type(other) not in objects.PLAIN:
-                _check_members(one, other, by_value)

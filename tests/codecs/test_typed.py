@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
 from datetime import date, datetime
-from enum import Enum, IntEnum, StrEnum
+from enum import Enum, StrEnum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
@@ -370,28 +370,13 @@ def test_bytes_codec_accepts_a_str_subclass_that_defines_its_bytes() -> None:
 
 
 Color = StrEnum("Color", ["red"])
-Level = IntEnum("Level", ["low"])
-Queue = create_model("Queue", items=collections.deque[str | Color])
 
 
-@pytest.mark.parametrize(
-    "kind, value",
-    [
-        (str | Color, Color.red),
-        (list[int | Level], [2, Level.low]),
-        (set[str | Color], {Color.red}),
-        (dict[str | Color, int], {Color.red: 1}),
-        (Literal["red", Color.red], Color.red),
-        (Queue, Queue(items=[Color.red])),
-        (list[Level | bool], [True]),
-        (set[Level | bool], {True}),
-        (dict[Level | float, int], {1.0: 1}),
-        (frozenset[tuple[Level | bool, int]], frozenset({(True, 1)})),
-    ],
-)
-def test_enum_member_is_not_confused_with_an_equal_value(kind: Any, value: Any) -> None:
-    with pytest.raises(BadRequestError, match="would be read back as"):
-        codec(kind).encode(value)
+def test_enum_member_in_a_place_for_plain_values_is_read_as_its_value() -> None:
+    assert type(round_trip(str | Color, Color.red)) is str
+    tally = create_model("Tally", counts=collections.Counter[str])(counts={})
+    tally.counts[Color.red] += 1
+    assert round_trip(type(tally), tally).counts == {"red": 1}
 
 
 def test_enum_that_comes_first_in_a_union_accepts_members_and_values() -> None:
@@ -561,3 +546,33 @@ def test_unknown_field_is_refused_within_a_container_that_pydantic_does_not_know
     shelf = codec(create_model("Shelf", items=collections.deque[boxed]))
     with pytest.raises(ValueError, match="unknown field 'size'"):
         shelf.decode(OBJECTS.encode({"items": [[UNKNOWN]]}))
+
+
+class Label(typing_extensions.TypedDict):
+    name: str
+
+
+def test_validator_of_a_model_sees_the_unknown_fields_of_its_typed_dict() -> None:
+    class Parcel(BaseModel):
+        label: Label
+
+        @pydantic.model_validator(mode="after")
+        def with_size(self):
+            self.label.setdefault("size", 0)
+            return self
+
+    stored = {"label": {"name": "a", "size": 5}}
+    assert codec(Parcel).decode(OBJECTS.encode(stored)).label["size"] == 5
+
+
+def test_init_of_a_model_may_remove_the_entries_of_a_plain_dict() -> None:
+    class Sessions(BaseModel):
+        label: Label
+        until: dict[str, int]
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+            self.until = {token: end for token, end in self.until.items() if end > 1}
+
+    stored = {"label": {"name": "a"}, "until": {"old": 1, "new": 2}}
+    assert codec(Sessions).decode(OBJECTS.encode(stored)).until == {"new": 2}
