@@ -67,6 +67,7 @@ class Recovery:
         self.acceptor_ids = acceptor_ids
         self.since_ms = now_ms  # when the last page arrived or the last retry began
         self.advanced_ms = now_ms  # when the last page arrived
+        self.lacked_sources = False  # whether the last retry left out a node that it needs
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
         self.open_requests: dict[bytes, RecoverRegisters] = {}
         """The pending request to each owner. Replies to any other request are ignored."""
@@ -189,7 +190,7 @@ class VoteRecovery:
         for lacks_sources, stalled_ms, partition in waiting[:MAX_RECOVERIES]:
             is_due = not stalled_ms or now_ms - stalled_ms > STALLED_PAUSE_MS
             if len(self._recoveries) >= MAX_RECOVERIES and is_due and not lacks_sources:
-                self._drop_stalled(now_ms)
+                self._drop_stalled(now_ms, unreachable)
             if len(self._recoveries) < MAX_RECOVERIES:
                 out += self._begin(partition, now_ms)
         for partition, recovery in list(self._recoveries.items()):
@@ -197,6 +198,7 @@ class VoteRecovery:
                 out.append(self._recover_with_loss(partition, recovery))
             elif now_ms - recovery.since_ms > RETRY_MS:
                 recovery.since_ms = now_ms
+                recovery.lacked_sources = self._lacks_sources(partition, unreachable)
                 out += self._request_from_others(partition, recovery, unreachable)
         return out
 
@@ -206,10 +208,12 @@ class VoteRecovery:
         down = len(unreachable.intersection(sources))
         return down > 0 and (self._may_lose(partition) or len(sources) - down < self.needed)
 
-    def _drop_stalled(self, now_ms: int) -> None:
+    def _drop_stalled(self, now_ms: int, unreachable: frozenset[bytes]) -> None:
         """Give up one recovery that cannot finish now, such as one that awaits `accept_loss`."""
         for partition, recovery in self._recoveries.items():
             if now_ms - recovery.advanced_ms > STALL_MS and not recovery.open_requests:
+                if recovery.lacked_sources and not self._lacks_sources(partition, unreachable):
+                    continue  # a node has returned, and the next retry will ask it
                 del self._recoveries[partition]
                 self._stalled_ms[partition] = now_ms
                 return

@@ -96,3 +96,11 @@ def test_partitions_that_need_an_unreachable_owner_displace_no_others():
     cluster = Cluster({BROKEN})
     cluster.lacking_after(12 * STALL_MS)
     assert sum(cluster.copies[partition] for partition in SHARED) <= MAX_RECOVERIES
+
+
+def test_recovery_does_not_give_way_just_as_its_missing_owner_returns(monkeypatch):
+    monkeypatch.setitem(globals(), "BROKEN", NODES[4])
+    cluster = Cluster({NODES[2]})
+    cluster.lacking_after(6 * STALL_MS)
+    cluster.down = frozenset()
+    assert cluster.lacking_after(6 * STALL_MS) == PLACEMENT.owned(ME) & PLACEMENT.owned(BROKEN)
