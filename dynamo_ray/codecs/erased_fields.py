@@ -60,7 +60,8 @@ def _parts(value: Any) -> dict[Any, Any]:
 def pairs(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any, Any]]:
     """Yield the parts of `old`, each with its counterpart in `new` or None, unless identical.
 
-    `skips_equal` is faster, but a record's own `__eq__` can overlook fields.
+    Plain items, such as numbers, are left out. `skips_equal` is faster, but a record's own
+    `__eq__` can overlook fields.
     """
     pending, seen = [(old, new)], set()
     while pending:
@@ -77,7 +78,11 @@ def pairs(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any, 
         yield old, new
         if before := _parts(old):
             after = _parts_like(old, new)
-            pending += [(one, after.get(k, after.get(str(k)))) for k, one in before.items()]
+            pending += [
+                (one, after.get(k, after.get(str(k))))
+                for k, one in before.items()
+                if type(one) not in objects.PLAIN
+            ]
 
 
 def _is_root_model(value: Any) -> bool:
@@ -104,16 +109,22 @@ def dropped(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any
             yield from ((after, k) for k in names if k not in kept and str(k) not in kept)
 
 
-def dropped_by_init(old: Any, new: Any) -> Iterator[tuple[Any, Any]]:
+def dropped_names(old: Any, new: Any) -> set[Any]:
+    return {name for _, name in dropped(old, new, skips_equal=True)}
+
+
+def dropped_by_init(old: Any, new: Any, skips_equal: bool = False) -> Iterator[tuple[Any, Any]]:
     """Yield the unknown fields in models whose own `__init__` hides the option `extra`."""
-    for fields, model in pairs(old, new):
+    for fields, model in pairs(old, new, skips_equal):
         if getattr(kind := type(model), "__pydantic_custom_init__", False):
             fields = _parts(fields)["root"] if _is_root_model(model) else fields
+            if not isinstance(fields, dict):  # pydantic calls `__init__` only for a dict
+                continue
             validate, full = kind.__pydantic_validator__.validate_python, object.__new__(kind)
             with suppress(MismatchError):  # `__init__` converts an older form
                 validate_copy(validate, fields, self_instance=full, extra="allow")
                 validate_copy(validate, fields, self_instance=(plain := object.__new__(kind)))
-                yield from dropped(full, plain)
+                yield from dropped(full, plain, skips_equal)
 
 
 def part_at(value: Any, path: list[Any]) -> Any:

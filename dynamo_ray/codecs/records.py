@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
+from functools import cache, partial
 from typing import Any, cast
 
 from dynamo_ray.codecs import objects
@@ -16,6 +17,7 @@ from dynamo_ray.codecs.erased_fields import (
     copy_containers,
     dropped,
     dropped_by_init,
+    dropped_names,
     pairs,
     part_at,
     refuse_erased,
@@ -120,21 +122,22 @@ class Model(Instance):
         made = None
         if rule or not self.may_hold_typed_dict:
             made = validate_copy(validate, value, **options)
-        erased = {name for _, name in dropped(value, made, skips_equal=True)}
-        if made is not None and not erased:
+        erased = cache(partial(dropped_names, value, made))  # slow if `made` is None
+        if made is not None and not erased():
             return made
         # By default, pydantic drops or refuses the unknown fields of a TypedDict.
         full = validate_copy(validate, value, extra="allow", **options)
-        unknown = [(record, name) for record, name in dropped(full, made) if name in erased]
+        unknown = [] if made is None else [one for one in dropped(full, made) if one[1] in erased()]
         if made is None or (unknown and rule != "forbid"):
             made, unknown = full, []
             # The option applies to models too, which must not keep a validator's stray keys.
-            for one, _ in pairs(made, value):
+            for one, _ in pairs(made, value, skips_equal=True):
                 if hasattr(type(one), "model_extra") and one.model_config.get("extra") != "allow":
-                    if one is made or erased.isdisjoint(one.model_extra or ()):
+                    if one is made or not one.model_extra or erased().isdisjoint(one.model_extra):
                         object.__setattr__(one, "__pydantic_extra__", None)
-        unknown += dropped_by_init(value, made)
-        refuse_erased(unknown, erased, self.kind.__pydantic_core_schema__)
+        unknown += dropped_by_init(value, made, skips_equal=True)
+        if unknown:
+            refuse_erased(unknown, erased(), self.kind.__pydantic_core_schema__)
         return made
 
 
@@ -163,7 +166,7 @@ class PydanticField(Converter):
             twin = validate_copy(validate, stored)  # dumping would exhaust an iterator
             # A write restores some fields that validation does not know, such as computed ones.
             written = construct(self.adapter.dump_python, twin, mode="json", warnings=False)
-            if not (erased := {name for _, name in dropped(stored, written, skips_equal=True)}):
+            if not (erased := dropped_names(stored, written)):
                 return
         unknown = [*dropped_by_init(stored, valid)]
         with suppress(MismatchError):
