@@ -127,6 +127,14 @@ def dropped_by_init(old: Any, new: Any, skips_equal: bool = False) -> Iterator[t
                 yield from dropped(full, plain, skips_equal)
 
 
+def dropped_by_dataclass(stored: Any, full: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the stored keys that `extra="allow"` made into attributes, which a write omits."""
+    for fields, record in pairs(stored, full, skips_equal=True):
+        if is_dataclass(record) and isinstance(fields, dict):
+            undeclared = getattr(record, "__dict__", {}).keys() - _parts(record).keys()
+            yield from ((record, name) for name in fields if name in undeclared)
+
+
 def part_at(value: Any, path: list[Any]) -> Any:
     for step in path:
         if isinstance(value, dict):

@@ -16,6 +16,7 @@ from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wr
 from dynamo_ray.codecs.erased_fields import (
     copy_containers,
     dropped,
+    dropped_by_dataclass,
     dropped_by_init,
     dropped_names,
     pairs,
@@ -136,6 +137,8 @@ class Model(Instance):
                     if one is made or not one.model_extra or erased().isdisjoint(one.model_extra):
                         object.__setattr__(one, "__pydantic_extra__", None)
         unknown += dropped_by_init(value, made, skips_equal=True)
+        if self.may_hold_union_of_records:
+            unknown += dropped_by_dataclass(value, full)
         if unknown:
             refuse_erased(unknown, erased(), self.kind.__pydantic_core_schema__)
         return made

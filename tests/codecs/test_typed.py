@@ -576,3 +576,12 @@ def test_init_of_a_model_may_remove_the_entries_of_a_plain_dict() -> None:
 
     stored = {"label": {"name": "a"}, "until": {"old": 1, "new": 2}}
     assert codec(Sessions).decode(OBJECTS.encode(stored)).until == {"new": 2}
+
+
+@pytest.mark.parametrize("other", [int, Label | None])
+def test_dict_is_not_read_as_a_dataclass_that_lacks_some_of_its_keys(other: Any) -> None:
+    named = make_dataclass("Named", [("name", str)])
+    model = create_model("M", one=named | dict[str, Any], other=(other, None))
+    assert codec(model).decode(OBJECTS.encode({"one": {"name": "a"}})).one == named("a")
+    with pytest.raises(ValueError, match="unknown field 'size'"):
+        codec(model).decode(OBJECTS.encode({"one": {"name": "a", "size": 5}}))
