@@ -585,3 +585,12 @@ def test_dict_is_not_read_as_a_dataclass_that_lacks_some_of_its_keys(other: Any)
     assert codec(model).decode(OBJECTS.encode({"one": {"name": "a"}})).one == named("a")
     with pytest.raises(ValueError, match="unknown field 'size'"):
         codec(model).decode(OBJECTS.encode({"one": {"name": "a", "size": 5}}))
+
+
+def test_root_model_of_a_list_keeps_unknown_fields_despite_its_own_init() -> None:
+    class Labels(pydantic.RootModel[list[Label]]):
+        def __init__(self, *args, **fields):
+            super().__init__(*args, **fields)
+
+    stored = [{"name": "a", "size": 5}]
+    assert codec(Labels).decode(OBJECTS.encode(stored)).root == stored
