@@ -116,7 +116,7 @@ class Model(Instance):
         return self._validated(fields, by_name=True, by_alias=False)
 
     def _validated(self, value: Any, **options: bool) -> Any:
-        """Return the model for the stored fields. Its TypedDicts keep unknown keys, or it fails."""
+        """Build the model. Raise MismatchError if writing it back would erase an unknown field."""
         validate, rule = self.kind.model_validate, self.kind.model_config.get("extra")
         if rule == "ignore" or not (self.may_hold_typed_dict or self.may_hold_union_of_records):
             return construct(validate, value, **options)

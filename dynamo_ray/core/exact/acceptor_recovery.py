@@ -48,8 +48,9 @@ from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
-STALL_MS = 5000  # a recovery that gets no page for this long gives way to a waiting one
-STALLED_PAUSE_MS = 300_000  # it displaces no other for this long, as it must copy all keys again
+STALL_MS = 5000  # a recovery that gets no page for this long is dropped if another one waits
+# A dropped recovery must copy all keys again, so it may not displace another one for this long.
+STALLED_PAUSE_MS = 300_000
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -139,7 +140,7 @@ class VoteRecovery:
         """By partition, the acceptor's index and new id in a recovery that has not finished."""
         self._used: dict[int, dict[int, bytes]] = {}
         """By slot and generation, the acceptor id of the last recovery that finished."""
-        self._stalled_ms: dict[int, int] = {}  # by partition, when its recovery last gave way
+        self._stalled_ms: dict[int, int] = {}  # by partition, when its recovery was dropped
         self._id = b""
         self._accepts_loss: set[int] = set()
 
