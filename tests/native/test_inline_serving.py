@@ -472,16 +472,16 @@ def test_continuously_overlapping_requests_stay_on_the_fast_path(tmp_path, size)
     run(scenario())
 
 
-def exchange_in_pieces(peer, values, pause_s):
+def exchange_in_pieces(peer, key, values, pause_s):
     """Mint each value with a blocking socket, in writes that end inside frames. Return the replies.
 
     This runs in a thread, because the event loop would end inline serving for each write.
     """
     reader, replies = FrameReader(), []
-    epoch = peer.node.ring.epochs[partition_of(b"key", 4)]
+    epoch = peer.node.ring.epochs[partition_of(key, 4)]
     frames = []
     for number, value in enumerate(values):
-        mint = Mint([b"key"], [partition_of(b"key", 4)], [value], [None], [put_id()], [0])
+        mint = Mint([key], [partition_of(key, 4)], [value], [None], [put_id()], [0])
         expires_ms = peer.connection.remote_expiry(10_000)
         frames.append(pack((1001 + 2 * number, Mint.KIND, expires_ms, epoch, *to_fields(mint))))
     with socket.socket(fileno=os.dup(peer.connection._fd)) as plain:
@@ -505,15 +505,32 @@ def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monk
             (there,) = peer.node.listener.connections
             values = [os.urandom(size) for size in (5, 300_000, 70, SINGLE.limits.value_bytes) * 5]
             with counting(monkeypatch, there, "data_received") as in_python:
-                replies = await asyncio.to_thread(exchange_in_pieces, peer, values, pause_s)
+                replies = await asyncio.to_thread(exchange_in_pieces, peer, b"key", values, pause_s)
             versions = [decode(reply[2][0]).versions[0] for reply in replies]
             assert [one.payload for one in versions] == values
             assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
             if pause_s > 0.01:
                 assert in_python, "a tick ends inline serving in the middle of a frame"
-            else:
-                in_c = sum(map(len, values)) - sum(len(data) for (data,) in in_python)
-                assert in_c > 100_000, "no large frame was put together in C"
+
+    run(scenario())
+
+
+def test_frame_that_takes_several_reads_is_put_together_in_c(tmp_path, monkeypatch):
+    """A tick passes an incomplete frame to Python, so the test retries until one sees no tick."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            peer.connection._transport.pause_reading()
+            (there,) = peer.node.listener.connections
+            for attempt in range(200):
+                key, values = b"%d" % attempt, [b"small", os.urandom(300_000)]
+                with counting(monkeypatch, there, "data_received") as in_python:
+                    replies = await asyncio.to_thread(exchange_in_pieces, peer, key, values, 0.001)
+                assert [decode(reply[2][0]).versions[0].payload for reply in replies] == values
+                if not in_python:
+                    return
+            pytest.fail("every large frame was passed to Python")
 
     run(scenario())
 
