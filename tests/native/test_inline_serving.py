@@ -1,4 +1,4 @@
-"""Tests of requests that C code serves while a member's event loop waits, over real sockets."""
+"""Tests of requests that C code serves while a member's event loop waits, most on real sockets."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ from dynamo_ray.wire.frames import PING, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.support.loopback import HOST, Loopback, until
+from tests.support.loopback import run as run_in_virtual_time
 from tests.support.loopback import run_for_real as run
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
@@ -280,6 +281,8 @@ def test_replies_arrive_whole_and_in_order_despite_a_full_socket_buffer(tmp_path
 
 
 def test_requests_beyond_the_fast_paths_limit_wait_in_the_queue(tmp_path):
+    """Time is virtual, because Python takes over a request that has waited for MAX_BACKLOG_S."""
+
     async def scenario():
         settings = Settings(limits=Limits(in_flight=4))
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
@@ -293,11 +296,11 @@ def test_requests_beyond_the_fast_paths_limit_wait_in_the_queue(tmp_path):
             for _ in range(20):
                 await asyncio.sleep(0.001)
                 most.append(path._compiled.unanswered)
-            assert max(most) == 4
+            assert (max(most), path._compiled.waiting) == (4, 8)
             for get in gets:
                 get.cancel()
 
-    run(scenario())
+    run_in_virtual_time(scenario())
 
 
 def test_error_while_serving_in_c_closes_only_its_connection(tmp_path, monkeypatch):
