@@ -67,7 +67,7 @@ class Slow(ScriptedSession):
 
 
 def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(scenario(), 10))
+    run(scenario(), 10)
 
 
 def states_of(size: int) -> Callable[[Any], Any]:

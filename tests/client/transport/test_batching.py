@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from dynamo_ray.client.transport.batching import MAX_IN_FLIGHT, Batch, BatchOptions
 from dynamo_ray.core.messages.messages import Code, Refused
+from tests.client.test_many import run_scenario
+from tests.support.loopback import rest
 
 
 class FakeSender:
@@ -93,10 +94,6 @@ class FakeSender:
 
 def now() -> float:
     return asyncio.get_running_loop().time()
-
-
-def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(scenario(), 10))
 
 
 def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
@@ -231,7 +228,7 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
         await line.fill()
         waiting = line.batch.add(("waits",))
         await asyncio.sleep(0.01)
-        time.sleep(0.3)
+        rest(0.3)
         asyncio.get_running_loop().call_later(0.1, line.answer, "answer")
         await asyncio.sleep(0.2)
         assert line.sent[-1][0] == [("waits",)] and not waiting.done()
@@ -239,7 +236,6 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.extended
 def test_constant_event_loop_lag_does_not_keep_an_operation_queued_forever() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1)
@@ -247,7 +243,7 @@ def test_constant_event_loop_lag_does_not_keep_an_operation_queued_forever() -> 
         waiting = line.batch.add(("waits",))
         while not waiting.done():
             await asyncio.sleep(0)
-            time.sleep(0.08)
+            rest(0.08)
         assert waiting.result().code == Code.OVERLOADED
 
     run_scenario(scenario)

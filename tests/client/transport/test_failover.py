@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
 from dynamo_ray.core.messages.messages import Failure as KeyFailure
 from dynamo_ray.wire.errors import Failure
 from tests.client.test_many import run_scenario
+from tests.support.loopback import rest
 
 PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
 DONE = PutDone([b"context"])
@@ -72,7 +72,7 @@ def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> Non
         replies = send_put(one, 0.1)
         for _ in range(holds):
             await asyncio.sleep(0.01)
-            time.sleep(0.5)
+            rest(0.5)
         asyncio.get_running_loop().call_later(0.2, one.answer, DONE)
         await asyncio.sleep(0.21)
         assert replies == [DONE]
@@ -86,7 +86,7 @@ def test_request_timeout_is_postponed_briefly_if_the_event_loop_was_blocked_past
     async def scenario() -> None:
         replies = send_put(Coordinator(), 0.1)
         await asyncio.sleep(0.01)
-        time.sleep(0.5)
+        rest(0.5)
         await asyncio.sleep(0.1)
         assert not replies
         while not replies:
