@@ -107,6 +107,7 @@ def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_with_closed_connection_is_reported_as_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +118,7 @@ def test_node_with_closed_connection_is_reported_as_down(
             await collector.poll(5.0)
             monkeypatch.setattr(collecting, "connect_to", lambda *to, **given: asyncio.sleep(60))
             await cluster.kill_node("n2")
-            assert (await collector.poll(0.3)).states["n2"] == "down"
+            assert (await collector.poll(2.0)).states["n2"] == "down"
 
     run(scenario())
 

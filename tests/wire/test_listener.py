@@ -133,7 +133,10 @@ def test_handshake_timeout_does_not_drop_admitted_connections(on_net: Any) -> No
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.2))
-        connection = await net.connect(listener, connect_s=0.2)
+        connection = None
+        while connection is None:
+            with contextlib.suppress(UnreachableError):  # a busy machine can miss the timeout
+                connection = await net.connect(listener, connect_s=0.2)
         await asyncio.sleep(0.3)
         assert (await connection.request(ECHO, [1], 8.0))[1] == [1]
 

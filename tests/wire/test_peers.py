@@ -345,14 +345,14 @@ def test_new_address_interrupts_a_connect_attempt_and_a_backoff(on_net: Any) -> 
             await reader.read()
             writer.close()
 
-        server = await asyncio.start_server(never_answer, "127.0.0.1", 0)
-        net.closing.append(server.close)
         new = await net.listen()
-        for start_s in (0.02, 0.3):
-            options = Options(connect_s=0.1, backoff_first_s=9.0, backoff_max_s=9.0)
+        options = Options(connect_s=60.0, backoff_first_s=60.0, backoff_max_s=60.0)
+        for on_connection in (never_answer, lambda reader, writer: writer.close()):
+            server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
+            net.closing.append(server.close)
             peer = net.peer(server.sockets[0].getsockname()[1], options)
             peer.start()
-            await asyncio.sleep(start_s)
+            await asyncio.sleep(0.1)
             assert not peer.connected
             peer.set_address(("127.0.0.1", new.port))
             assert await peer.wait_connected(5.0)

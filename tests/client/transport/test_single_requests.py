@@ -533,8 +533,10 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
 
 @needs_fast_path
 def test_client_sends_requests_through_the_c_extension_to_a_coordinator_in_its_own_process(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(single_requests, "POLL_S", 1000)  # a poll resets the latencies
+
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())

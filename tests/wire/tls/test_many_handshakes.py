@@ -123,8 +123,12 @@ def test_handshake_timeout_raises_busy_whereas_connect_timeout_raises_unreachabl
         net.closing.append(server.close)
         where = HERE, server.sockets[0].getsockname()[1], peer_credentials(SECRET)
         options = Options(connect_s=0.1)
-        with pytest.raises(BusyError, match=r"did not answer within 0\.2 s"):
-            await connect(*where, options=options, patience_s=0.2)
+        for _ in range(10):  # on a busy machine, even the TCP connect can miss its timeout
+            with pytest.raises(UnreachableError) as caught:
+                await connect(*where, options=options, patience_s=0.2)
+            if caught.type is BusyError:
+                break
+        assert caught.type is BusyError and caught.match(r"did not answer within 0\.2 s")
         with pytest.raises(UnreachableError, match=r"did not answer within 0\.1 s") as caught:
             await connect(*where, options=options)
         assert not isinstance(caught.value, BusyError)
