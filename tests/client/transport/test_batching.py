@@ -241,9 +241,9 @@ def test_constant_event_loop_lag_does_not_keep_an_operation_queued_forever() -> 
         line = FakeSender(timeout_s=0.1)
         await line.fill()
         waiting = line.batch.add(("waits",))
-        while not waiting.done():
+        for _ in range(100):
             await asyncio.sleep(0)
             rest(0.08)
-        assert waiting.result().code == Code.OVERLOADED
+        assert waiting.done() and waiting.result().code == Code.OVERLOADED
 
     run_scenario(scenario)
