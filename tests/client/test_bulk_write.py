@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -27,6 +26,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
+from tests.support.loopback import run
 
 
 class Recording:
@@ -56,7 +56,7 @@ class Recording:
 
 
 def write_items(client: Recording, *items: Item | Refusal) -> Tally:
-    return asyncio.run(write_all(client, items, WriteOptions(), lambda tally: None))  # type: ignore[arg-type]
+    return run(write_all(client, items, WriteOptions(), lambda tally: None))  # type: ignore[arg-type]
 
 
 def test_last_value_of_duplicate_key_wins() -> None:
@@ -169,12 +169,10 @@ def test_stalled_bulk_write_gives_up_and_reports_where_to_resume(
     client.room = 20 * bulk_write.BATCH_KEYS + 100
     items = (Item(b"%d" % i, b"v") for i in range(1_000_000))
     waits = []
-    begun = time.monotonic()
-    tally = asyncio.run(
-        write_all(client, items, WriteOptions(), lambda now: waits.append(now.waits_for))
+    tally = run(
+        write_all(client, items, WriteOptions(), lambda now: waits.append(now.waits_for)), 10
     )  # type: ignore[arg-type]
     assert type(tally.stopped) is client.lack and any(waits)
-    assert time.monotonic() - begun < 10
     assert tally.objects == client.room and 1 <= tally.left <= bulk_write.AT_ONCE
     # Resuming at `passed` skips no item and repeats only a few.
     assert all(b"%d" % i in client.values for i in range(tally.passed))

@@ -7,6 +7,7 @@ import gc
 import json
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -291,7 +292,9 @@ def test_program_using_client_exits_without_warnings(cluster: Threaded, end: str
         timeout=20,
         check=False,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "b'x'\n", "")
+    # In development mode, asyncio reports each callback that takes over 0.1 s on a busy machine.
+    warnings = re.sub(r"(?m)^Executing <.* took [\d.]+ seconds\n", "", done.stderr)
+    assert (done.returncode, done.stdout, warnings) == (0, "b'x'\n", "")
 
 
 def test_idle_async_client_runs_no_task(cluster: Threaded) -> None:
