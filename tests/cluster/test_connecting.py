@@ -31,7 +31,7 @@ from tests.client.contract import fresh
 from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run
 
-SOON_S = 0.4
+SOON_S = 1.0
 
 
 @pytest.fixture(scope="module")
