@@ -46,6 +46,8 @@ class Level(IntEnum):
     """Tombstones of exact keys are removed while an owner is down (since release 0.7)."""
     BULK_ROUNDS = 10
     """Owners accept all exact writes of a request in one Paxos round (since release 0.7)."""
+    EARLY_REMOVAL = 11
+    """Nodes compare clocks, recognise old disks, and remove dead keys early (since release 0.7)."""
 
 
 LATEST = max(Level)

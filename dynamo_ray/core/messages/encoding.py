@@ -28,6 +28,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.ranges import Ranged
+from dynamo_ray.core.messages.repair import Confirm, Confirmed
 from dynamo_ray.core.messages.unions import Message
 
 _CLASSES = get_args(Message)
@@ -87,13 +88,15 @@ def _decode_overload(failure: Failure) -> Failure:
     return failure._replace(code=Code.OVERLOADED, received=0)
 
 
-def _getter_with_optional_end(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    # Earlier releases reject a message that has its last field, so omit that unless it is set.
-    getter = _getter(cls)
+def _getter_with_optional_end(cls: Any, count: int = 1) -> Callable[[Any], tuple[Any, ...]]:
+    # Earlier releases reject a message that has its last `count` fields, so omit the unset ones.
+    getter, required = _getter(cls), len(fields(cls)) - count
 
     def fields_of(message: Any) -> tuple[Any, ...]:
         given = getter(message)
-        return given if given[-1] else given[:-1]
+        while len(given) > required and not given[-1]:
+            given = given[:-1]
+        return given
 
     return fields_of
 
@@ -111,6 +114,7 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _done_getter(cls) for cls in (PutDone, GetDone)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate, Ranged)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Confirm, Confirmed)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}
 _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}

@@ -14,12 +14,17 @@ class Confirm:
 
     An owner confirms a key if its fsynced state matches the key's entry in `digests`. Any other
     node confirms a key if it does not hold it.
+
+    The last two fields need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None, it
+    holds concatenated writer ids, and the digest covers only their part of the state.
     """
 
     KIND: ClassVar[int] = 13
     keys: Sequence[bytes]
     partitions: Sequence[int]
     digests: Sequence[bytes]
+    writers: Sequence[bytes | None] = ()
+    bookmarks: Sequence[bytes] = ()
 
 
 @value
@@ -126,8 +131,12 @@ class TransferCommitted:
 
 @value
 class Confirmed:
+    """A node's vote on each key. The last two fields are set only if the request had `writers`."""
+
     KIND: ClassVar[int] = 24
     same: Sequence[bool]
+    backups: bytes = b""
+    bookmark: bytes = b""
 
 
 @value
