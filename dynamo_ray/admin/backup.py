@@ -62,7 +62,7 @@ async def create(
     """
     with _converting_errors():
         folder = await asyncio.to_thread(open_location, where, new=True)
-        async with open_reader(session, credentials) as reader:
+        async with open_reader(session, credentials, is_backup=True) as reader:
             name = await asyncio.to_thread(_new_name, folder, reader.config.name)
             created_ms = runtime.wall_ms()
             new = await asyncio.to_thread(BackupWriter, folder, name)

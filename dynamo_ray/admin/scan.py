@@ -42,8 +42,12 @@ class Reader:
     # The guarantee holds even if slots move meanwhile. An owner and its stand-in count as one node.
     # Later writes may or may not be included; there is no snapshot across keys.
 
-    def __init__(self, config: ClusterConfig, nodes: NodeConnections) -> None:
+    def __init__(
+        self, config: ClusterConfig, nodes: NodeConnections, is_backup: bool = False
+    ) -> None:
         self.config = config
+        # Nodes take a request without a prefix for a backup's, and keep tombstones for it.
+        self._is_backup = is_backup
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
         self._nodes = nodes
         self._members: dict[bytes, Member] = {}
@@ -115,7 +119,7 @@ class Reader:
                 pages = await asyncio.gather(
                     *(
                         self._page_within(partition, ask, prefix)
-                        if prefix
+                        if prefix or (kind == Copy.KIND and not self._is_backup)
                         else self._page(kind, partition, ask)
                         for ask in asks
                     )
@@ -166,10 +170,12 @@ class Reader:
 
 
 @asynccontextmanager
-async def open_reader(session: Session, credentials: Credentials) -> AsyncIterator[Reader]:
+async def open_reader(
+    session: Session, credentials: Credentials, is_backup: bool = False
+) -> AsyncIterator[Reader]:
     with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         await nodes.discover()
-        yield Reader(session.config, nodes)
+        yield Reader(session.config, nodes, is_backup)
 
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:

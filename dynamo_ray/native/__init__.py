@@ -158,6 +158,9 @@ class CompiledNode:
             replica.delta_threshold,
             now_ms,
             wall_ms,
+            replica.knows_time,
+            replica.expired_ms,
+            replica.pruned.of_key,
         )
         return True
 

@@ -116,6 +116,9 @@ class Table(_Map):
     tombstones: int
     expiring: int
     def listed(self) -> Sequence[bytes]: ...
+    def garbage(
+        self, end: int, count: int, expired_ms: int, quiet_ms: int, grace_ms: int, backups: bytes, /
+    ) -> tuple[int, list[bytes], list[bytes], list[bytes], list[bytes], int]: ...
     def arrange(self, keys: int, /) -> int: ...
     def unarranged(self) -> None: ...
     def count_dead(self, wall_ms: int, step: int, /) -> tuple[int, int]: ...
@@ -151,8 +154,12 @@ class Node:
         delta_threshold: int,
         now_ms: int,
         wall_ms: int,
+        knows_time: bool,
+        expired_ms: int,
+        pruned_keys: Mapping[bytes, object],
         /,
     ) -> None: ...
+    def set_time_offset(self, offset_s: float, /) -> None: ...
     def begin_exact(
         self,
         maps: list[_Map],
@@ -173,6 +180,7 @@ class Coordinator:
     waiting: int
     deletes: int
     recent_ms: int
+    time_offset_s: float
     exact_quorum: int
     exact_margin_s: float
     allows_exact_writes: bool

@@ -21,6 +21,9 @@ PyObject *mark_stale(PyObject *module, PyObject *args);
 PyObject *find_stale(PyObject *module, PyObject *args);
 PyObject *entries(PyObject *module, PyObject *args);
 
+/* The method `garbage` of a Table, for core/repair/sweep.py. */
+PyObject *table_garbage(PyObject *table, PyObject *args);
+
 /* Log writing and recovery for storage/log.py and storage/recovery.py. */
 PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);

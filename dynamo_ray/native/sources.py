@@ -14,9 +14,19 @@ from struct import Struct, calcsize
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules
+from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
-from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, expiry, mint, version
+from dynamo_ray.core.versions import (
+    clock,
+    context,
+    deltas,
+    duplicate_puts,
+    expiry,
+    mint,
+    self_contained,
+    version,
+)
 
 
 def formats_header() -> str:
@@ -68,6 +78,9 @@ def formats_header() -> str:
         "TTL_MAX_MS": expiry.TTL_MAX_MS,
         "MAX_ENCODED_TTL": expiry.MAX_ENCODED_TTL,
         "MAX_IDLE_MARKS": duplicate_puts.MAX_IDLE_MARKS,
+        "SELF_CONTAINED": self_contained.SELF_CONTAINED,
+        "MARKED_MS": self_contained.MARKED_MS,
+        "TOLERANCE_MS": TOLERANCE_S * 1000,
         "COMBINE_BYTES": unpersisted.COMBINE_BYTES,
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,

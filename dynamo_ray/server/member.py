@@ -29,6 +29,7 @@ from dynamo_ray.core.messages.kinds import (
     NEWS,
     STATUS,
     STATUS_ADDRESS,
+    STATUS_CLOCK,
     STATUS_SUMMARY,
     STATUSED,
     VIEW,
@@ -44,6 +45,7 @@ from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice
+from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import FrameError
@@ -88,6 +90,7 @@ class Member:
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
+        self.time = TimeDriver(me, times, self.peers)
         self._followed: object = None  # the membership records from which `peers` was made
         self.listener: Listener | None = None
         self.longest_stall_s = 0.0
@@ -173,11 +176,16 @@ class Member:
             "suspected": {self._name(node): round(silence_s(node, now), 3) for node in suspected},
             "longest_hold_ms": round(self.longest_stall_s * 1000, 1),
             "uptime_s": round(runtime.wall_s() - self.started_at, 1),
+            "clock_offset_s": self.time.error_s,
             "epoch": self.ring.epoch.hex(),
             "advice": [*advice(), *native.advice(), *self._certificate_advice()],
             "metrics": self.metrics(),
             "tls": {} if self.listener is None else self.listener.lock.status(),
         }
+
+    def clock_report(self) -> dict[str, Any]:
+        """Return the small part of the status that other members request every few seconds."""
+        return self.time.report()
 
     def _address(self) -> dict[str, Any]:
         return {
@@ -189,6 +197,8 @@ class Member:
     def _status_for(self, request: list[Any]) -> dict[str, Any]:
         if STATUS_ADDRESS in request:
             return self._address()
+        if STATUS_CLOCK in request:
+            return self.clock_report()
         return self.summary() if STATUS_SUMMARY in request else self.status()
 
     def metrics(self) -> dict[str, Rows]:
@@ -344,6 +354,7 @@ class Member:
         if self.view.records is not self._followed:
             self._followed = self.view.records
             self._follow_records()
+        self.time.on_placement(self.placement)
         self.on_view(ring_changed)
         self._gossip.on_view(self.view)
 
@@ -382,6 +393,7 @@ class Member:
         )
 
     def _on_up(self, node: bytes) -> None:
+        self.time.ask(node)  # first, so that the time is known before any other answer arrives
         self._on_heard(node, runtime.monotonic())
         self._gossip.on_connected(node)
 
@@ -417,6 +429,7 @@ class Member:
                 if self.detector.suspected != before:
                     self._report_suspicion(new)
                 begun = runtime.monotonic()
+                self.time.on_tick(now)
                 self.on_tick()
                 self._record_stall(begun)
                 self._gossip.on_tick(now)

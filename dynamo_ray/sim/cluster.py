@@ -102,6 +102,7 @@ class SimCluster(Hosts):
         for host in self.members.values():
             if host.ended:
                 continue
+            host.set_clock(0.0)
             if host.process is not None:
                 host.process.resume()
                 host.process.callback_s = 0.0

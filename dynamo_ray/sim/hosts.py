@@ -22,7 +22,7 @@ from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import SECOND
-from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
+from dynamo_ray.sim.virtual.world import BOOTED_S, KilledError, Process, World
 
 RESTART_S = 0.2
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
@@ -37,6 +37,7 @@ class Host:
         self.level: int = LATEST
         """The feature level of the release that the current process runs."""
         self.clock_s, self.skew_s = cluster.draw_clocks()
+        self.clock_error_s = 0.0
         self.process: Process | None = None
         self.server: Any = None
         """The server in the current process, or None while the member is starting or down."""
@@ -62,7 +63,8 @@ class Host:
         self.level = self.cluster.installed
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
-        process.monotonic_offset_s, process.wall_offset_s = self.clock_s, self.skew_s
+        process.monotonic_offset_s = self.clock_s
+        self.set_clock(self.clock_error_s)
         if self.cluster.plan.inline_serving:
             process.use_inline_serving()
         self.server, self.is_closing = None, False
@@ -142,9 +144,11 @@ class Host:
     def now_us(self) -> int:
         return self.cluster.now_us
 
-    @property
-    def wall_ms(self) -> int:
-        return int((EPOCH_S + self.world.now + self.skew_s) * 1000)
+    def set_clock(self, error_s: float) -> None:
+        """Make the system clock wrong by `error_s`, beyond its usual skew."""
+        self.clock_error_s = error_s
+        if self.process is not None:
+            self.process.wall_offset_s = self.skew_s + error_s
 
 
 class CoordinatorHost(Host):
@@ -385,7 +389,8 @@ class Hosts:
         self.settings = plan.settings()
         self.durability = Durability[plan.durability]
         keep_us = int(self.settings.times.remember_s * SECOND)
-        self.history = History(RunConfig(plan.n, plan.r, plan.w, plan.skew_ms, keep_us))
+        grace_us = int(plan.grace_s * 1e6)
+        self.history = History(RunConfig(plan.n, plan.r, plan.w, plan.skew_ms, keep_us, grace_us))
         self.on_event: Callable[[str, str], None] | None = None
         self.first_view = View()
         self.powered_off: set[str] = set()

@@ -193,11 +193,17 @@ def draw_plan(world: World) -> Plan:
         plan = replace(plan, embedded=embedded.randint(1, plan.clients))
     release = world.stream("release")
     if release.random() < MIXED_SHARE:
-        plan = replace(plan, release=release.choice((Level.FIRST, Level.DELTAS, Level.EXACT)))
+        earlier = Level.FIRST, Level.DELTAS, Level.EXACT, Level.BULK_ROUNDS
+        plan = replace(plan, release=release.choice(earlier))
     spread = world.stream("spread")
     if spread.random() < SPREAD_SHARE:
         busy_rate = spread.choice((0, 0, 2, BUSY_RATE))
         plan = replace(plan, spread=True, coordinators=plan.nodes, busy_rate=busy_rate)
+    garbage = world.stream("garbage")
+    if plan.reaps and garbage.random() < 0.5:  # keys leave before `grace_s`, unless backed up
+        think_us = garbage.choice((150, 400)) * MILLISECOND
+        plan = replace(plan, grace_s=8.0, think_us=think_us, skew_ms=garbage.choice((0, 50)))
+        plan = replace(plan, ttl_share=garbage.choice((0.0, 0.5, 1.0)))
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)
     return plan

@@ -13,14 +13,17 @@ from traceback import format_exception
 from typing import Any, Self
 
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.sim.add_ons import NO_CALLS, PLANS, AddOns, SharedCounts
 from dynamo_ray.sim.checkers.history import OK, History, Read
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
+from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.nemesis import Nemesis
 from dynamo_ray.sim.faults.schedule import (
     Fault,
+    draw_clocks_and_backups,
     draw_exact_points,
     draw_outages,
     draw_redis_faults,
@@ -105,6 +108,7 @@ class Run(ExitStack):
         if schedule is None:
             schedule = draw_schedule(plan, self.world.stream("crash"))
             schedule += draw_exact_points(plan, self.world.stream("exact tape"))
+            schedule += draw_clocks_and_backups(plan, self.world.stream("garbage tape"))
             schedule += draw_outages(plan, self.world.stream("outage tape"))
             schedule += draw_upgrade(plan, self.world.stream("upgrade tape"))
             schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
@@ -182,12 +186,12 @@ class Run(ExitStack):
             run(times.grace_s + times.max_message_lifetime_s + 1)
         if plan.repairs:
             cluster.run(SETTLE_S_MAX, self._is_converged)
-            self.history.before_reads = self._held()
+            self.history.before_reads = self._unexpired()
         quiet = self._read_all("reader") and quiet
         # Read repair may have restored a tombstone or clock entry at one owner during its removal.
         if plan.repairs:
             cluster.run(SETTLE_S_MAX, self._is_converged)
-        elif plan.reaps and not self._is_converged():
+        elif self.history.reaped and not self._is_converged():
             quiet = self._read_all("rereader") and quiet
         quiet = self._until_quiet() and quiet  # the last tick may have removed tombstones
         self.history.has_settled = quiet
@@ -273,7 +277,7 @@ class Run(ExitStack):
         return self.cluster.run(limit_s, self.cluster.is_quiet)
 
     def _is_converged(self) -> bool:
-        held = self._held()
+        held = self._unexpired()
         are_all = (are_equal(of, self.cluster.owners(key)) for key, of in held.items())
         return self.cluster.is_quiet() and all(are_all)
 
@@ -288,14 +292,25 @@ class Run(ExitStack):
             found[key] = {name: state for name, state in of.items() if state is not None}
         return found
 
+    def _unexpired(self) -> dict[bytes, dict[str, bytes]]:
+        """Return the nodes' states, without the expired ones that they no longer copy."""
+        nodes = [node for node in self.cluster.nodes if node.has_started]
+        expired_ms = max(node.replica.expired_ms for node in nodes)
+        return {
+            key: {name: state for name, state in of.items() if not is_droppable(state, expired_ms)}
+            for key, of in self._held().items()
+        }
+
     def _collect(self) -> None:
-        self.history.finals = self._held()
+        held, self.history.finals = self._held(), self._unexpired()
         for key in self.keys:
             self.history.owners[key] = self.cluster.owners(key)
             for node in self.cluster.nodes:
                 if node.ended or not node.has_started:
                     continue
-                if self.history.finals[key].get(node.name) != node.witness.logged.get(key):
+                if node.name in held[key].keys() - self.history.finals[key].keys():
+                    witness_of(node).record_removal(key, held[key][node.name], None)
+                if held[key].get(node.name) != node.witness.logged.get(key):
                     self._violation("log", f"{node.name}'s state of {key!r} differs from its log")
 
 

@@ -13,6 +13,7 @@ from dynamo_ray.core.versions.deltas import state_in
 from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expired
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
+from dynamo_ray.storage.backed_up import PATH as BACKUPS
 from dynamo_ray.storage.checksummed import strip_checksum
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
@@ -36,7 +37,7 @@ from dynamo_ray.storage.views import PATH as VIEW
 
 KEY_BYTES_MAX = 65_535
 MARKERS = {EARLIER, ENDED, REACHED, UNSYNCED, VOTED}
-KNOWN_NAMES = {identities.PATH, LOCK, VIEW, PUTS, EXACT, quarantine.FOLDER, *MARKERS}
+KNOWN_NAMES = {identities.PATH, LOCK, VIEW, PUTS, BACKUPS, EXACT, quarantine.FOLDER, *MARKERS}
 TEMP_SUFFIXES = (".new", ".aside")
 
 

@@ -53,7 +53,8 @@ LAYERS |= {
     | SYSTEM
     | BASE,
     "sim.virtual": {"server", "client", "wire", "storage", "native", RUNTIME} | BASE,
-    "sim": {"sim.virtual", "server", "client", "wire", "storage", "native", RUNTIME} | BASE,
+    "sim": {"sim.virtual", "admin", "server", "client", "wire", "storage", "native", RUNTIME}
+    | BASE,
     "rows": {"actors", "client", "codecs"} | BASE,
     "admin": {"client", "codecs.add_ons", "wire", "storage", RUNTIME} | BASE,
     "monitor": {"admin", "client", "wire"} | PROFILES | BASE,

@@ -18,9 +18,9 @@ from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import INCARNATION_BYTES, NODE_BYTES
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import mark_in, mark_of, visible_state, with_mark
-from dynamo_ray.core.versions.garbage import idle_writers, without_writers
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import VersionBody, mint, retry_context
+from dynamo_ray.core.versions.pruning import idle_writers, without_writers
 from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.crdt.key import CrdtKey

@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.ranges import Ranged
-from dynamo_ray.core.messages.repair import Confirm, Confirmed
+from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.messages.unions import Message
 
 _CLASSES = get_args(Message)
@@ -113,7 +113,7 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _done_getter(cls) for cls in (PutDone, GetDone)}
-_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate, Ranged)}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate, Ranged, Reap)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Confirm, Confirmed)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

@@ -25,7 +25,7 @@ from __future__ import annotations
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
 # The optional field of STATUS, which selects a part of the status. Earlier releases send all of it.
-STATUS_ADDRESS, STATUS_SUMMARY = "address", "summary"
+STATUS_ADDRESS, STATUS_SUMMARY, STATUS_CLOCK = "address", "summary", "clock"
 WHERE, LOCATED = 34, 35
 SCAN, SCANNED = 36, 37
 COPY, COPIED = 38, 39

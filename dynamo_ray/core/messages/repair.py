@@ -16,7 +16,7 @@ class Confirm:
     node confirms a key if it does not hold it.
 
     The last two fields need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None, it
-    holds concatenated writer ids, and the digest covers only their part of the state.
+    holds concatenated writer ids, and the digest may cover only their part of the state.
     """
 
     KIND: ClassVar[int] = 13
@@ -32,7 +32,8 @@ class Reap:
     """A request to garbage-collect keys, if their states still have the given digests.
 
     If a key's entry in `writers` is None, the whole key is removed. Otherwise the entry holds
-    concatenated writer ids, and only those writers are removed from the key's clock.
+    concatenated writer ids, and only those writers are removed from the key's clock. If the
+    key's entry in `dates_s` is not 0, their entries get that date instead (Level.EARLY_REMOVAL).
     """
 
     KIND: ClassVar[int] = 14
@@ -40,6 +41,7 @@ class Reap:
     partitions: Sequence[int]
     digests: Sequence[bytes]
     writers: Sequence[bytes | None]
+    dates_s: Sequence[int] = ()
 
 
 @value

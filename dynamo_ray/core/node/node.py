@@ -73,6 +73,7 @@ from dynamo_ray.core.repair.forget import confirm, reap
 from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.repair.sweep import Sweeper
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.repair.transfer_source import TransferSource
 from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER, TransferTarget
@@ -109,6 +110,7 @@ class Node:
         ring, limits = placement.ring, settings.limits
         self.replica = replica
         self.reaper = Reaper(replica, ring, settings)
+        self.sweeper = Sweeper(replica, self.reaper, settings.times)
         self.rounds = RepairSchedule(replica.node, ring, settings.times.repair_s)
         limiter = RateLimiter(limits.repair_bytes, REPAIR_SHARE)
         self.sync = AntiEntropy(replica, self.rounds, limiter, limits.batch_bytes)
@@ -127,7 +129,6 @@ class Node:
         self._refuses_copies = self._answers_at_once
         self._now_ms = self._wall_ms = 0  # as of the last tick, for uses that tolerate a stale time
         self._page_bytes = limits.batch_bytes
-        self._grace_ms = int(settings.times.grace_s * 1000)
         self._mint_max_ms = int(settings.times.max_message_lifetime_s / 2 * 1000)
         self._waiting: list[Reply] = []
         self._appended = 0
@@ -161,6 +162,8 @@ class Node:
         self._view, self._is_view_saved = placement.view, False
         self.contact.on_view(placement.view)
         self.replica.on_placement(placement)
+        nodes = (member.node for member in placement.ring.members)
+        self.reaper.backed_up.on_nodes(nodes, placement.view.removals)
         self.source.on_placement(placement)
         self.target.on_placement(placement)
         if self.exact is not None:
@@ -278,9 +281,10 @@ class Node:
                     self.target.on_activity(message.partition, now_ms)
                 return answer_comparison(replica, to, message)
             case Confirm():
-                return confirm(replica, to, message, self._wall_ms - self._grace_ms)
+                backups = self.reaper.backed_up.encode()
+                return confirm(replica, to, message, self.reaper.due.grace_ms, backups)
             case Reap():
-                return reap(replica, to, message)
+                return reap(replica, to, message, self.reaper.retried_ms)
         return _refuse_unknown(to, message)
 
     @property
@@ -395,7 +399,8 @@ class Node:
         if self.replica.dots.begun:
             effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
-            effects += self.reaper.on_tick(now_ms, wall_ms, unreachable)
+            effects += self.sweeper.on_tick(now_ms, self.admission.memory.is_full)
+            effects += self.reaper.on_tick(now_ms)
             self.rounds.on_tick(now_ms, unreachable)
             effects += self.sync.on_tick(now_ms)
             effects += self.source.on_tick(now_ms, unreachable, self._is_quiet)
@@ -421,7 +426,10 @@ class Node:
         exact = self.exact.on_wake(self._now_ms) if self.exact is not None else []
         ranges = self._ranges.on_wake(self._now_ms)
         watches = self._watches.on_wake(self._now_ms) if self._watches is not None else []
-        return self._perform([*exact, *self.source.on_wake(self._now_ms), *ranges, *watches])
+        effects = [*exact, *self.source.on_wake(self._now_ms), *ranges, *watches]
+        return self._perform(
+            [*effects, *self.sweeper.on_wake(self._now_ms), *self.reaper.on_wake()]
+        )
 
     def on_votes_synced(self, position: int) -> list[NodeEffect]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
@@ -471,8 +479,8 @@ class Node:
         if self.source.has_sent(request):
             return self._perform(self.source.on_peer(request, reply, self._now_ms))
         if isinstance(request, Reap):
-            self.reaper.on_reaped(node)
-        elif isinstance(request, Merge) and request.durable:  # the delivery of a hinted copy
+            return self._perform(self.reaper.on_reaped(node))
+        if isinstance(request, Merge) and request.durable:  # the delivery of a hinted copy
             if isinstance(reply, Merged):
                 return self._perform(self.replica.on_delivered(node, self.target.must_keep))
             self.admission.on_not_delivered(node, reply, self._now_ms)

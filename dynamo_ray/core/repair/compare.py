@@ -10,7 +10,8 @@ given branches. `Enumerate` returns the keys in given buckets, with their states
 
 from __future__ import annotations
 
-from heapq import nsmallest
+from heapq import heapify, heappop
+from itertools import islice
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -24,6 +25,7 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.messages.unions import ComparisonRequest
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, root_of
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import digest
 
 PAGE_KEYS = 1000
@@ -54,7 +56,12 @@ def answer_comparison(replica: Replica, to: ReplyTo, message: ComparisonRequest)
 def _page(replica: Replica, to: ReplyTo, message: Enumerate) -> Reply:
     held, after = replica.maps[message.partition], message.after
     there = replica.forest.keys_in(message.partition, message.buckets)
-    keys = nsmallest(PAGE_KEYS + 1, (key for key in there if key > after))
+    # Owners drop expired keys at different moments, which is no difference to repair or report.
+    heap = [key for key in there if key > after]
+    heapify(heap)
+    in_order = (heappop(heap) for _ in range(len(heap)))
+    listed = (key for key in in_order if not is_droppable(held[key], replica.expired_ms))
+    keys = list(islice(listed, PAGE_KEYS + 1))
     digests: list[bytes] = []
     sizes: list[int] = []
     hashed = 0

@@ -6,7 +6,7 @@ all nodes have agreed. This module answers the requests of that agreement protoc
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Merged
@@ -14,42 +14,77 @@ from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
-from dynamo_ray.core.versions.garbage import is_collectable, without_writers, writers_in
-from dynamo_ray.core.versions.version import decode, digest
+from dynamo_ray.core.versions.garbage import is_collectable
+from dynamo_ray.core.versions.pruning import (
+    digest_of_writers,
+    with_dates,
+    without_writers,
+    writers_in,
+)
+from dynamo_ray.core.versions.version import decode, digest, hide_expired
 
 
-def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> list[Effect]:
+def purge(replica: Replica, partition: int, keys: Sequence[bytes], expired_ms: int) -> list[Effect]:
+    """Replace the values of these keys that had expired at `expired_ms` by their hashes."""
     changes = Changes()
     of = replica.maps[partition]
-    for key, state in purged.items():
+    for key in keys:
+        held = of.get(key)
+        if held is None or (state := hide_expired(held, expired_ms)) == held:
+            continue
         kept_for = replica.hints.of(key)
-        changes.add(partition, key, of[key], state, kept_for)
+        changes.add(partition, key, held, state, kept_for)
         of[key] = state
         for owner in owners_in(kept_for):
             replica.hints.add(owner, key, partition, len(state))
+    return [replica.record(changes)] if changes else []
+
+
+def drop(replica: Replica, partition: int, keys: Sequence[bytes], retried_ms: int) -> list[Effect]:
+    """Remove expired keys that need no tombstone, with their hints."""
+    changes = Changes()
+    replica.remove_dead(partition, keys, retried_ms, changes)
     return [replica.record(changes)]
 
 
-def confirm(replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int) -> list[Effect]:
+def confirm(
+    replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int, backups: bytes
+) -> list[Effect]:
     """Reply with this node's vote on whether each key in `message` may be garbage-collected.
 
-    Garbage is a tombstone, an expired value or an unused vector clock entry. An owner agrees if its
-    copy of the key equals the sender's, and the garbage is no newer than the wall time `limit_ms`.
-    Any other node agrees if it does not hold the key.
+    An owner agrees if its copy of the key equals the sender's. Any other node agrees if it does not
+    hold the key. The reply includes `backups`, this node's record of the backups.
+
+    A sender of an earlier release goes by its own clock, so its garbage must also be no newer than
+    the wall time `limit_ms`.
     """
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).
-    rows = zip(message.keys, message.partitions, message.digests, strict=True)
-    same = [_holds(replica, *row) and _is_old(replica, *row[:2], limit_ms) for row in rows]
-    return [Reply(to, Confirmed(same), replica.queue.last, durable=True)]
+    columns = message.keys, message.partitions, message.digests
+    if message.writers:
+        same = [_holds(replica, *row) for row in zip(*columns, message.writers, strict=True)]
+        reply = Confirmed(same, backups)
+    else:
+        rows = zip(*columns, strict=True)
+        reply = Confirmed(
+            [_holds(replica, *x) and _is_old(replica, *x[:2], limit_ms) for x in rows]
+        )
+    return [Reply(to, reply, replica.queue.last, durable=True)]
 
 
-def reap(replica: Replica, to: ReplyTo, message: Reap) -> list[Effect]:
+def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[Effect]:
     changes = Changes()
-    columns = message.keys, message.partitions, message.digests, message.writers
-    for key, partition, expected, writers in zip(*columns, strict=True):
-        if partition in replica.owned and _holds(replica, key, partition, expected):
-            _remove(replica, key, partition, writers, changes)
+    dead: dict[int, dict[bytes, None]] = {}  # a scan may have found a key twice
+    dates = message.dates_s or [0] * len(message.keys)
+    columns = message.keys, message.partitions, message.digests, message.writers, dates
+    for key, partition, expected, writers, date_s in zip(*columns, strict=True):
+        if partition in replica.owned and _holds(replica, key, partition, expected, writers):
+            if writers is None:
+                dead.setdefault(partition, {})[key] = None
+            else:
+                _prune(replica, key, partition, expected, writers_in(writers), date_s, changes)
+    for partition, keys in dead.items():
+        replica.remove_dead(partition, list(keys), retried_ms, changes)
     if not changes:
         return [Reply(to, Merged())]
     record = replica.record(changes)
@@ -61,25 +96,34 @@ def _is_old(replica: Replica, key: bytes, partition: int, limit_ms: int) -> bool
     return held is None or is_collectable(decode(held), limit_ms)
 
 
-def _holds(replica: Replica, key: bytes, partition: int, expected: bytes) -> bool:
+def _holds(
+    replica: Replica, key: bytes, partition: int, expected: bytes, writers: bytes | None = None
+) -> bool:
     held = replica.maps[partition].get(key)
     if partition not in replica.owned:
         return held is None
-    if held is None or partition in replica.doubted or replica.hints.of(key):
+    if held is None or partition in replica.doubted or key in replica.hints.of_key:
         return False
+    if writers and digest_of_writers(held, writers_in(writers)) == expected:
+        return True
     return digest(held) == expected
 
 
-def _remove(
-    replica: Replica, key: bytes, partition: int, writers: bytes | None, changes: Changes
+def _prune(
+    replica: Replica,
+    key: bytes,
+    partition: int,
+    expected: bytes,
+    writers: list[bytes],
+    date_s: int,
+    changes: Changes,
 ) -> None:
     assert partition in replica.owned and partition not in replica.doubted
-    if writers is None:
-        replica.delete(partition, key, b"", changes)
-        return
     of = replica.maps[partition]
     held = of[key]
-    of[key] = without_writers(held, writers_in(writers))
+    of[key] = with_dates(held, writers, date_s) if date_s else without_writers(held, writers)
+    if not date_s and digest(held) != expected:  # only the entries were confirmed: a busy key
+        replica.pruned.add(key, held, writers)
     # The removal may expose an older writer id of this node, which must not be used again
     # (rule new-dots).
     replica.dots.watch(key, held, of[key])

@@ -1,7 +1,6 @@
-"""Garbage collection of tombstones, expired keys and unused clock entries.
+"""The joint removal of tombstones and idle clock entries, which repair/sweep.py finds.
 
-Each node scans a few keys per tick. The first owner of a partition looks for keys that were deleted
-or expired more than `times.grace_s` ago, and removes each of them as follows:
+The first owner of a partition removes a dead key as follows:
 
     1. It asks all storage nodes to confirm that the owners have fsynced the same state of the key,
        and that no other node holds the key (`Confirm`).
@@ -9,100 +8,196 @@ or expired more than `times.grace_s` ago, and removes each of them as follows:
     3. It repeats the confirmation, and then tells the owners to remove the key (`Reap`).
 
 Every node must confirm, so nothing is removed while any node is unreachable. The same steps remove
-a writer's entry from a key's clock once none of that writer's versions is left. See the rule
-joint-removal in docs/internals/invariants.md.
+a writer's entry from a key's clock once none of that writer's versions is left. See the rules
+joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md.
 """
 
-# The scan also replaces values that expired more than `times.purge_s` ago by their hashes. If only
-# some owners remove a tombstone, anti-entropy restores it and it is removed again later. A clock
-# entry may be removed even if its writer is still running, because a node that finds no entry of
-# its own in a key's clock switches to a new writer id (rule new-dots).
+# If only some owners remove a tombstone, anti-entropy restores it and it is removed again later. A
+# clock entry may be removed even if its writer is still running, because a node that finds no entry
+# of its own in a key's clock switches to a new writer id (rule new-dots).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections import Counter, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import compress
+from operator import and_
 
+from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.effects import Effect, Send
+from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
-from dynamo_ray.core.repair.forget import purge
+from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.garbage import (
-    dead_since_ms,
-    idle_writers,
-    is_collectable,
-    is_plain_value,
-)
-from dynamo_ray.core.versions.version import decode, digest, hide_expired
+from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
+from dynamo_ray.core.versions.pruning import digest_of_writers
+from dynamo_ray.core.versions.version import decode, digest
 
-KEYS_PER_SLICE = 50
-KEYS_PER_BATCH = 200
-KEYS_PER_TICK = range(10, 501)  # minimum and maximum
-SCANS_PER_PERIOD = 10  # full scans per purge time or grace period, whichever is shorter
-COST_PER_TICK = 1024 * 1024  # bytes decoded and hashed per tick, which takes a few milliseconds
-COST_PER_KEY = 2000  # fixed cost of decoding a state, in the same unit
-MAX_BATCHES = 64
+# After a key's expiry, nodes stop copying it, and a little later they drop it. The first wait
+# covers differences between the members' times. The second keeps a node from getting the key back.
+IGNORE_AFTER_S, DROP_AFTER_S = 10.0, 5.0
+BATCH_KEYS = range(1000, 10_001)  # batches grow if they queue up
+BATCH_BYTES = 1024 * 1024  # of keys, and of the states that each owner must hash
+CLOCKS_PER_BATCH = 200
+MAX_WAITING_KEYS = 2_000_000
+FILL_MS = 1000  # each request costs every node an fsync, so a small batch waits for more keys
 
 
 @dataclass(slots=True)
 class ReapBatch:
-    partition: int
-    keys: list[bytes]
-    digests: list[bytes]
-    due_ms: int | None = 0  # when to send the next Confirm; if None, the next tick sets it
+    """Keys that are confirmed together: either dead ones, or live ones with their `prunings`."""
+
+    backups: bytes  # `Due.backups` when the first key was chosen
+    due_ms: int | None  # when to send the next Confirm; if None, the next tick sets it
+    keys: list[bytes] = field(default_factory=list)
+    partitions: list[int] = field(default_factory=list)
+    digests: list[bytes] = field(default_factory=list)
+    prunings: list[Pruning] = field(default_factory=list)
+    claims: set[tuple[int, bool]] = field(default_factory=set)  # (partition, is for clocks)
+    size: int = 0
     is_confirmed: bool = False
+
+    @property
+    def writers(self) -> Sequence[bytes | None]:
+        return [b"".join(one.writers) for one in self.prunings] or [None] * len(self.keys)
+
+    def keep(self, rows: Sequence[bool]) -> None:
+        if not all(rows):
+            self.keys = list(compress(self.keys, rows))
+            self.partitions = list(compress(self.partitions, rows))
+            self.digests = list(compress(self.digests, rows))
+            self.prunings = list(compress(self.prunings, rows))
 
 
 class Reaper:
     def __init__(self, replica: Replica, ring: Ring, settings: Settings) -> None:
         times = settings.times
         self._replica = replica
-        self._purge_ms = int(times.purge_s * 1000)
+        self.backed_up = BackedUp()
+        self.is_enabled = False
+        """Whether all nodes have Level.EARLY_REMOVAL. Until then, this node removes no key."""
+        self.due = Due(0, 0, 0, b"")
+        self.retried_ms = 0
+        """The wall time after which a put may still be retried."""
+        shortest_s = min(times.purge_s, times.grace_s)
+        self._ignore_ms = int(max(2 * TOLERANCE_S, min(IGNORE_AFTER_S, shortest_s)) * 1000)
+        self._drop_ms = self._ignore_ms + int(min(DROP_AFTER_S, shortest_s) * 1000)
         self._grace_ms = int(times.grace_s * 1000)
         self._message_ms = int(times.max_message_lifetime_s * 1000)
-        self._ticks_per_scan = min(times.purge_s, times.grace_s) / SCANS_PER_PERIOD / times.tick_s
-        self._keys_per_tick = self._due = KEYS_PER_TICK[0]
-        self._slices = self._walk()
-        self._rest_of_slice: tuple[int, list[bytes]] | None = None
-        self._batch = ReapBatch(0, [], [])
-        self._candidate_keys: set[bytes] = set()
-        self._candidates: list[ReapBatch] = []
+        self._remember_ms = int(times.remember_s * 1000)
+        self._fill_ms = min(FILL_MS, self._grace_ms // 100)
+        self._max_bytes = min(BATCH_BYTES, settings.limits.frame_bytes // 4)
+        self._now_ms = self._wall_ms = 0
+        self._is_paused = True
+        self._filling: dict[bool, ReapBatch] = {}  # by whether the batch is for clocks
+        self._ready: deque[ReapBatch] = deque()
+        self._waiting: list[ReapBatch] = []  # for their second confirmation
+        self._claims: Counter[tuple[int, bool]] = Counter()
         self._request: Confirm | None = None
-        self._confirming = ReapBatch(0, [], [])
+        self._confirming = ReapBatch(b"", 0)
         self._is_confirmed: list[bool] = []
         self._awaited: set[bytes] = set()
         self._reaping: set[bytes] = set()
+        self._key_count = 0
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
         self._ring = ring
         self._members = [member.node for member in ring.members]
-        self._candidates.clear()
-        self._candidate_keys.clear()
-        self._request = None
+        self._abandon()
         self._reaping.clear()
 
     @property
     def is_busy(self) -> bool:
         return bool(self._reaping)
 
-    def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        effects = self._scan(wall_ms)
-        if not self._candidates and self._request is None and not self._candidate_keys:
-            return effects
-        for batch in self._candidates:
+    def on_time(self, wall_ms: int, passed_ms: int, unreachable: frozenset[bytes]) -> None:
+        """Work out what is due, from the cluster's time and a time that has certainly passed."""
+        self._wall_ms, self.retried_ms = wall_ms, passed_ms - self._remember_ms
+        self._replica.expired_ms = passed_ms - self._ignore_ms if self.is_enabled else 0
+        grace_ms = passed_ms - self._grace_ms
+        # A key stays while its last put may be retried. The wait between the confirmations counts.
+        quiet_ms = max(grace_ms, min(passed_ms, self.retried_ms + self._message_ms))
+        backups = self.backed_up.bounds(grace_ms)
+        self.due = Due(passed_ms - self._drop_ms, quiet_ms, grace_ms, backups)
+        self._is_paused = not self.is_enabled or not unreachable.isdisjoint(self._members)
+        if not self.is_enabled:
+            self._abandon()
+
+    # ---- the scans' findings
+
+    def takes_dead(self, partition: int) -> bool:
+        """Return whether a scan that begins this partition now should report its dead keys."""
+        return self._leads(partition) and not self._claims[partition, False]
+
+    def takes_clocks(self, partition: int) -> bool:
+        return self._leads(partition) and not self._claims[partition, True]
+
+    def add_dead(self, partition: int, keys: Sequence[bytes]) -> None:
+        """Queue keys that were found dead just now."""
+        states = self._replica.maps[partition]
+        most = min(BATCH_KEYS[-1], BATCH_KEYS[0] * (1 + len(self._ready) // 8))
+        batch = None
+        for key in keys if self._leads(partition) else ():
+            batch, state = batch or self._batch_for(partition, False), states[key]
+            batch.keys.append(key)
+            batch.partitions.append(partition)
+            batch.digests.append(digest(state))
+            batch.size += len(key) + len(state)
+            if len(batch.keys) >= most or batch.size >= self._max_bytes:
+                self._ready.append(self._filling.pop(False))
+                batch = None
+
+    def add_clock(self, partition: int, key: bytes) -> None:
+        """Queue a key if its clock has entries to prune or to date."""
+        state = self._replica.maps[partition].get(key)
+        pruning = pruning_of(decode(state), self.due) if state and self._leads(partition) else None
+        if state is None or pruning is None:
+            return
+        batch = self._batch_for(partition, True)
+        batch.keys.append(key)
+        batch.partitions.append(partition)
+        is_busy = pruning.is_busy
+        batch.digests.append(
+            digest_of_writers(state, pruning.writers) if is_busy else digest(state)
+        )
+        batch.prunings.append(pruning)
+        batch.size += len(key) + len(state)
+        if len(batch.keys) >= CLOCKS_PER_BATCH or batch.size >= self._max_bytes:
+            self._ready.append(self._filling.pop(True))
+
+    def _leads(self, partition: int) -> bool:
+        has_room = not self._is_paused and self._key_count < MAX_WAITING_KEYS
+        return has_room and self._ring.owners(partition)[0] == self._replica.node
+
+    def _batch_for(self, partition: int, is_for_clocks: bool) -> ReapBatch:
+        if is_for_clocks not in self._filling:
+            self._filling[is_for_clocks] = ReapBatch(self.due.backups, self._now_ms + self._fill_ms)
+        batch, claim = self._filling[is_for_clocks], (partition, is_for_clocks)
+        if claim not in batch.claims:
+            batch.claims.add(claim)
+            self._claims[claim] += 1
+        return batch
+
+    # ---- the confirmations
+
+    def on_tick(self, now_ms: int) -> list[Effect]:
+        self._now_ms = now_ms
+        if not self._claims:
+            self._key_count = 0
+            return []
+        for kind, batch in list(self._filling.items()):
+            if (batch.due_ms or 0) <= now_ms:
+                self._ready.append(self._filling.pop(kind))
+        waiting, self._waiting = self._waiting, []
+        for batch in waiting:
             if batch.due_ms is None:
-                batch.due_ms = now_ms + self._message_ms
-        if not unreachable.isdisjoint(self._members):
-            self._candidates.clear()
-            self._candidate_keys.clear()
-            self._request = None
-        elif self._request is None and not self._reaping:
-            effects += self._confirm_next(now_ms)
-        return effects
+                batch.due_ms = now_ms + self._pause_ms(batch)
+            (self._ready if batch.due_ms <= now_ms else self._waiting).append(batch)
+        self._key_count = sum(len(batch.keys) for batch in (*self._ready, *self._waiting))
+        return self._confirm_next()
 
     def on_confirmed(self, node: bytes, request: Confirm, reply: Confirmed) -> list[Effect]:
         if request is not self._request:
@@ -110,129 +205,80 @@ class Reaper:
         if len(reply.same) != len(self._is_confirmed):
             self.on_refused(request)
             return []
+        self.backed_up.merge(reply.backups)
         self._awaited.discard(node)
-        self._is_confirmed = [a and b for a, b in zip(self._is_confirmed, reply.same, strict=True)]
+        self._is_confirmed = list(map(and_, self._is_confirmed, reply.same))
         if self._awaited:
             return []
-        self._request = None
-        agreed = self._agreed()
-        self._forget(self._confirming)
-        if self._confirming.is_confirmed:
-            return self._reap(agreed)
-        if agreed.keys:
-            self._candidates.append(agreed)
-            self._candidate_keys.update(agreed.keys)
-        return []
+        self._request, batch = None, self._confirming
+        batch.keep(self._is_confirmed)
+        if batch.keys and not batch.is_confirmed:
+            batch.is_confirmed, batch.due_ms = True, None
+            self._waiting.append(batch)
+            return self._continue()
+        self._release(batch)
+        return self._reap(batch) or self._continue()
 
     def on_refused(self, request: Confirm) -> None:
         """Postpone garbage collection of the keys in `request`, because the request failed."""
         if request is self._request:
             self._request = None
-            self._forget(self._confirming)
+            self._release(self._confirming)
 
-    def on_reaped(self, node: bytes) -> None:
+    def on_reaped(self, node: bytes) -> list[Effect]:
         """Record that the request to `node` to remove tombstones has ended, successfully or not."""
         self._reaping.discard(node)
+        return self._continue()
 
-    def _walk(self) -> Iterator[tuple[int, list[bytes]]]:
-        while True:
-            count = sum(map(len, self._replica.maps))
-            due = int(count / self._ticks_per_scan)
-            self._keys_per_tick = min(max(KEYS_PER_TICK[0], due), KEYS_PER_TICK[-1])
-            maps = self._replica.maps
-            for partition in compress(range(len(maps)), maps):
-                keys = list(maps[partition])
-                for at in range(0, len(keys), KEYS_PER_SLICE):
-                    yield partition, keys[at : at + KEYS_PER_SLICE]
-            yield 0, []
+    def on_wake(self) -> list[Effect]:
+        return self._confirm_next()
 
-    def _scan(self, wall_ms: int) -> list[Effect]:
-        effects: list[Effect] = []
-        effort = 0
-        # A slice may overshoot this tick's quota of keys. The excess is deducted from later ticks.
-        self._due = min(self._due, 0) + self._keys_per_tick
-        while self._due > 0 and effort < COST_PER_TICK:
-            partition, keys = self._rest_of_slice or next(self._slices)
-            if partition != self._batch.partition or not keys:
-                self._close_batch(partition)
-            if not keys:
-                break
-            done, effort = self._scan_keys(partition, keys, wall_ms, effort, effects)
-            self._due -= done
-            self._rest_of_slice = (partition, keys[done:]) if done < len(keys) else None
-        return effects
+    def _continue(self) -> list[Effect]:
+        # Not at once: a lone node answers itself, and would work off the whole queue in one call.
+        return [Wake(0)] if self._ready and not self._reaping else []
 
-    def _scan_keys(
-        self, partition: int, keys: list[bytes], wall_ms: int, effort: int, effects: list[Effect]
-    ) -> tuple[int, int]:
-        of = self._replica.maps[partition]
-        leads = self._ring.owners(partition)[0] == self._replica.node
-        purged: dict[bytes, bytes] = {}
-        done = 0
-        for key in keys:
-            done += 1
-            state = of.get(key)
-            if state is None or is_plain_value(state):
-                continue
-            effort += COST_PER_KEY + len(state)
-            purged_state = hide_expired(state, wall_ms - self._purge_ms)
-            if purged_state != state:
-                purged[key] = purged_state
-            elif leads and key not in self._candidate_keys:
-                if is_collectable(decode(state), wall_ms - self._grace_ms):
-                    self._batch.keys.append(key)
-                    self._batch.digests.append(digest(state))
-            if effort >= COST_PER_TICK:
-                break
-        if purged:
-            effects += purge(self._replica, partition, purged)
-        if len(self._batch.keys) >= KEYS_PER_BATCH:
-            self._close_batch(partition)
-        return done, effort
+    def _pause_ms(self, batch: ReapBatch) -> int:
+        # A busy key's entry may have become idle just now, and is needed to recognise a retry.
+        is_busy = any(one.is_busy for one in batch.prunings)
+        return max(self._message_ms, is_busy * min(self._remember_ms, self._grace_ms))
 
-    def _close_batch(self, following: int) -> None:
-        if self._batch.keys and len(self._candidates) < MAX_BATCHES:
-            self._candidates.append(self._batch)
-            self._candidate_keys.update(self._batch.keys)
-        self._batch = ReapBatch(following, [], [])
+    def _abandon(self) -> None:
+        self._request = None
+        for batches in self._filling, self._ready, self._waiting, self._claims:
+            batches.clear()
 
-    def _forget(self, batch: ReapBatch) -> None:
-        self._candidate_keys.difference_update(batch.keys)
+    def _release(self, batch: ReapBatch) -> None:
+        self._claims -= Counter(batch.claims)
 
-    def _confirm_next(self, now_ms: int) -> list[Effect]:
-        assert self._request is None and not self._reaping
-        due = [i for i, one in enumerate(self._candidates) if (one.due_ms or 0) <= now_ms]
-        if not due:
+    def _confirm_next(self) -> list[Effect]:
+        is_free = self._request is None and not self._reaping
+        if self._is_paused or not (self.is_enabled and is_free and self._ready):
             return []
-        batch = self._candidates.pop(due[0])
-        partitions = [batch.partition] * len(batch.keys)
-        self._confirming, self._is_confirmed = batch, [True] * len(batch.keys)
-        self._request = Confirm(batch.keys, partitions, batch.digests)
+        batch = self._confirming = self._ready.popleft()
+        self._is_confirmed = [True] * len(batch.keys)
+        self._request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers)
         self._awaited = set(self._members)
         return [Send(node, self._request) for node in self._members]
 
-    def _agreed(self) -> ReapBatch:
-        rows = zip(self._confirming.keys, self._confirming.digests, self._is_confirmed, strict=True)
-        kept = [(key, confirmed) for key, confirmed, is_same in rows if is_same]
-        keys, digests = [key for key, _ in kept], [confirmed for _, confirmed in kept]
-        return ReapBatch(self._confirming.partition, keys, digests, None, True)
-
     def _reap(self, batch: ReapBatch) -> list[Effect]:
-        assert self._confirming.is_confirmed and not self._awaited, "all have confirmed twice"
-        of = self._replica.maps[batch.partition]
-        unchanged = ReapBatch(batch.partition, [], [])
-        writers: list[bytes | None] = []
-        for key, confirmed in zip(batch.keys, batch.digests, strict=True):
-            # Only the confirmed state may determine what is removed, never a newer one.
-            if key in of and digest(of[key]) == confirmed:
-                held = decode(of[key])
-                unchanged.keys.append(key)
-                unchanged.digests.append(confirmed)
-                writers.append(None if dead_since_ms(held) else b"".join(idle_writers(held)))
-        if not unchanged.keys:
-            return []
-        owners = self._ring.owners(batch.partition)
-        self._reaping = set(owners)
-        partitions = [batch.partition] * len(unchanged.keys)
-        message = Reap(unchanged.keys, partitions, unchanged.digests, writers)
-        return [Send(owner, message) for owner in owners]
+        assert not batch.keys or (batch.is_confirmed and not self._awaited), "all confirmed twice"
+        self._spare_backed_up(batch)
+        owners = {partition: self._ring.owners(partition) for partition in set(batch.partitions)}
+        self._reaping = {owner for some in owners.values() for owner in some}
+        dates = [one.only_dates * (self._wall_ms // 1000 + 1) for one in batch.prunings]
+        # An owner skips the keys of other partitions, and those whose digest has changed.
+        message = Reap(batch.keys, batch.partitions, batch.digests, batch.writers, dates)
+        return [Send(owner, message) for owner in sorted(self._reaping)]
+
+    def _spare_backed_up(self, batch: ReapBatch) -> None:
+        """Take out the keys that may be in a backup of which this node has learnt meanwhile."""
+        due = self.due._replace(backups=self.backed_up.bounds(self.due.grace_ms))
+        if due.backups == batch.backups:
+            return
+        maps = self._replica.maps
+        states = [maps[p].get(key) for p, key in zip(batch.partitions, batch.keys, strict=True)]
+        if batch.prunings:
+            rows = zip(states, batch.prunings, strict=True)
+            batch.keep([x is not None and pruning_of(decode(x), due) == was for x, was in rows])
+        else:
+            batch.keep([x is not None and fate_of(x, due) is Fate.DEAD for x in states])

@@ -41,6 +41,7 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import (
     HASH_BYTES,
     HEAD,
@@ -221,7 +222,7 @@ class AntiEntropy:
         size = count = 0
         for key, their_digest in current.push[:PAGE_KEYS]:
             state = logged.get(key, held[key]) if key in held else None
-            if state is not None and (not their_digest or digest(state) != their_digest):
+            if state is not None and self._is_wanted(state, their_digest):
                 size += len(state)
                 if keys and size > self._page_bytes:
                     break
@@ -232,6 +233,11 @@ class AntiEntropy:
         self.keys_sent += len(keys)
         self._spend(sum(map(len, states)))
         return Merge(keys, [current.task.partition] * len(keys), states)
+
+    def _is_wanted(self, state: bytes, their_digest: bytes) -> bool:
+        if their_digest:
+            return digest(state) != their_digest
+        return not is_droppable(state, self._replica.expired_ms)
 
     def _on_reply(self, current: Comparison, request: NodeRequest, reply: PeerResult) -> bool:
         if isinstance(request, Compare) and isinstance(reply, Compared):

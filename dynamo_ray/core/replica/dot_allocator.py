@@ -14,6 +14,7 @@ from array import array
 
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot
 from dynamo_ray.core.versions.mint import own_dot
+from dynamo_ray.core.versions.self_contained import is_flagged, key_epoch_after
 from dynamo_ray.core.versions.version import clock_of
 
 
@@ -39,15 +40,17 @@ class DotAllocator:
         """Stop allocating version ids until `begin` is called. Used after a failed log append."""
         self.prefix, self.begun = b"", False
 
-    def next_dot(self, key: bytes, held: bytes | None) -> Dot:
+    def next_dot(self, key: bytes, held: bytes | None, self_contained: bool | None = None) -> Dot:
+        """Return the dot of a key's next version. `self_contained` is None if it never expires."""
         assert self.begun, "the incarnation is on disk"
         last = own_dot(held, self.prefix) if held is not None else None
         if last is not None and key not in self.ended:
-            return Dot(last.writer, last.counter + 1)
-        return Dot(self.prefix + self.next_key_epoch(), 1)
+            if self_contained is None or self_contained == is_flagged(last.writer):
+                return Dot(last.writer, last.counter + 1)
+        return Dot(self.prefix + self.next_key_epoch(bool(self_contained)), 1)
 
-    def next_key_epoch(self) -> bytes:
-        self.last[0] += 1
+    def next_key_epoch(self, flagged: bool = False) -> bytes:
+        self.last[0] = key_epoch_after(self.last[0], flagged)
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:

@@ -8,6 +8,7 @@ rolled back. See the rule persist-first in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -28,6 +29,7 @@ from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_rec
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.key_index import KeyIndex
+from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
@@ -48,8 +50,12 @@ from dynamo_ray.core.versions.mint import (
     retry_context,
     stored_put_id,
 )
+from dynamo_ray.core.versions.self_contained import is_droppable, replaced_expiry_ms
 from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
+    EXPIRY_AT,
+    SIMPLE_HEAD,
+    WALL_AT,
     Kind,
     MalformedStateError,
     clock_of,
@@ -98,6 +104,13 @@ class Replica:
         keep_ms = int(settings.times.remember_s * 1000)
         self.puts = RecentPuts(keep_ms, settings.limits.remembered_puts)
         self.dots = DotAllocator(node)
+        self.pruned = PrunedEntries(int(settings.times.max_message_lifetime_s * 1000))
+        self.knows_time = True
+        """False while a starting node has not yet compared its clock, and so dates no expiry."""
+        self.expired_ms = 0
+        """Self-contained keys that expired by this wall time count as absent."""
+        self.removed = 0
+        """The number of dead keys that were removed since startup."""
         self.queue = WriteQueue()
         self.forest = MerkleForest(maps)
         self.key_index = KeyIndex(maps)
@@ -126,7 +139,7 @@ class Replica:
 
         Some keys may fail while the others succeed.
         """
-        if not self.dots.begun:
+        if not self.dots.begun or (not self.knows_time and any(message.ttls_ms)):
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
             return [Reply(to, HINTS_FULL)]
@@ -145,11 +158,17 @@ class Replica:
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
-        for row in zip(message.keys, message.partitions, message.states, strict=True):
-            self._merge_one(*row, changes)
+        rows = zip(message.keys, message.partitions, message.states, strict=True)
+        for key, partition, state in rows:
+            if message.hint_for or not self._ignores(key, partition, state):
+                self._merge_one(key, partition, self.pruned.filter(key, state), changes)
         if message.hint_for:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
         return self._persist(to, Merged(), changes, message.keys, message.durable)
+
+    def _ignores(self, key: bytes, partition: int, state: bytes) -> bool:
+        # Owners drop a key at different moments, so read repair could pass it around for ever.
+        return key not in self.maps[partition] and is_droppable(state, self.expired_ms)
 
     def on_fetch(self, to: ReplyTo, message: Fetch) -> list[Effect]:
         """Reply to `to` with the states of the requested keys, once those states are in the log."""
@@ -214,6 +233,7 @@ class Replica:
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Run hinted handoff: send the copies kept for other nodes to those that are reachable."""
         self.puts.on_tick(now_ms)
+        self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
         effects: list[Effect] = []
         for owner in self.hints.owners():
@@ -251,6 +271,27 @@ class Replica:
         self.dots.forget(key)
         del self.maps[partition][key]
 
+    def remove_dead(
+        self, partition: int, keys: Sequence[bytes], retried_ms: int, changes: Changes
+    ) -> None:
+        """Remove dead keys and their hints, and add that to `changes` for the log.
+
+        The node remembers their puts from the wall time `retried_ms` on, to recognise retries.
+        """
+        # This works on whole columns, because it must keep up with writes that run in C.
+        states = list(map(self.maps[partition].pop, keys))
+        owners = list(map(self.hints.of, keys)) if len(self.hints) else [b""] * len(keys)
+        changes.add_removals(partition, keys, states, owners)
+        for key in compress(keys, owners):
+            self.hints.restore(key, partition, b"", 0)
+        self.dots.ended.difference_update(keys if self.dots.ended else ())
+        since = max(0, retried_ms).to_bytes(8, "big")
+        recent = (
+            x for x in states if x[WALL_AT:EXPIRY_AT] > since or not x.startswith(SIMPLE_HEAD)
+        )
+        self.puts.remember([one for state in recent for one in replaced(state, None)])
+        self.removed += len(keys)
+
     def on_not_delivered(self, owner: bytes) -> None:
         self.hints.settled(owner)
 
@@ -287,9 +328,15 @@ class Replica:
         if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
             return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-        body = VersionBody(kind, now_ms, expiry_of(ttl_ms, now_ms), operation, value or b"")
-        dot = self.dots.next_dot(key, held)
+        expiry_ms = expiry_of(ttl_ms, now_ms)
         try:
+            context = context and self.pruned.filter(key, context)
+            others_ms = replaced_expiry_ms(held, context) if expiry_ms or value is None else None
+            if value is None:  # a tombstone is needed only until all that it replaces has expired
+                expiry_ms = others_ms or 0
+            is_last = others_ms is not None and others_ms <= expiry_ms
+            dot = self.dots.next_dot(key, held, is_last if expiry_ms else None)
+            body = VersionBody(kind, now_ms, expiry_ms, operation, value or b"")
             minted = mint(held, dot, context, body)
         except MalformedStateError:
             return INVALID_CONTEXT

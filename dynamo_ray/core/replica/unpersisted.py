@@ -64,6 +64,19 @@ class Changes:
         self.after.append(after)
         self.owners.append(owners)
 
+    def add_removals(
+        self,
+        partition: int,
+        keys: Sequence[bytes],
+        before: Sequence[bytes],
+        owners: Sequence[bytes],
+    ) -> None:
+        self.partitions += [partition] * len(keys)
+        self.keys += keys
+        self.before += before
+        self.after += [None] * len(keys)
+        self.owners += owners
+
     def merge(
         self,
         partition: int,

@@ -2,15 +2,19 @@
 
 A clock entry is unused if none of its writer's versions is left. All this garbage must be kept as
 long as an older copy of the key could reappear, or a merge would bring that copy's values back.
-repair/reap.py decides when it can be removed.
+repair/reap.py sets the times at which it is due. native/table/garbage.c has the same rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+from typing import NamedTuple
 
-from dynamo_ray.core.versions.clock import WRITER_BYTES, clock
-from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, marks_of, visible_state
+from dynamo_ray.core.versions.clock import NODE_BYTES
+from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, is_mark, visible_state
+from dynamo_ray.core.versions.pruning import idle_since_ms, idle_writers, writers_in
+from dynamo_ray.core.versions.self_contained import is_droppable, is_flagged
 from dynamo_ray.core.versions.version import (
     BEYOND,
     EXPIRY_AT,
@@ -25,11 +29,109 @@ from dynamo_ray.core.versions.version import (
     State,
     Version,
     decode,
-    encode,
 )
 
 _VALUE = bytes((Kind.VALUE,))
 _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER))
+# Clients that merge such values take a pruned clock as proof that no older copy can reach them, not
+# even from a suspended client (rule lasting-removals).
+RELIES_ON_CLOCK = b"\x00\xffshared\x00"
+SPARE_ENTRIES = 2
+
+
+class Due(NamedTuple):
+    """The wall times up to which each kind of garbage may be removed."""
+
+    expired_ms: int
+    quiet_ms: int  # for the last change of a key that no backup contains
+    grace_ms: int  # for the death or last change of any other key
+    backups: bytes  # see `BackedUp.bounds`
+
+    def may_be_backed_up(self, writer: bytes) -> bool:
+        """Return whether a backup younger than `grace_s` may hold a value of this writer id."""
+        for bound in writers_in(self.backups):
+            if bound[:NODE_BYTES] == writer[:NODE_BYTES]:
+                return writer <= bound
+        return not is_mark(writer)
+
+
+class Fate(IntEnum):
+    """What garbage collection does with a key. The order is that of the fields of Garbage."""
+
+    DROPPABLE = 0  # it has expired, and needs no tombstone
+    EXPIRED = 1  # it has an expired value to purge
+    DEAD = 2  # it is due for joint removal
+    LONG_CLOCK = 3  # it is live, and its clock has several entries
+    KEPT = 4  # it is dead, but a backup may contain it
+
+
+class Garbage(NamedTuple):
+    """The keys of a slice of a partition, by their Fate. The kept ones are only counted."""
+
+    droppable: list[bytes]
+    expired: list[bytes]
+    dead: list[bytes]
+    long_clocks: list[bytes]
+    kept: int
+
+
+class Pruning(NamedTuple):
+    """The idle entries to remove from a key's clock, or only to date (versions/pruning.py)."""
+
+    writers: tuple[bytes, ...]
+    only_dates: bool
+    is_busy: bool  # the key may change meanwhile, so the nodes confirm only these entries
+
+
+def garbage_in(states: Mapping[bytes, bytes], keys: Iterable[bytes], due: Due) -> Garbage:
+    found: list[list[bytes]] = [[] for _ in Fate]
+    for key in keys:
+        if (state := states.get(key)) is not None and (fate := fate_of(state, due)) is not None:
+            found[fate].append(key)
+    return Garbage(found[0], found[1], found[2], found[3], len(found[Fate.KEPT]))
+
+
+def fate_of(state: bytes, due: Due) -> Fate | None:
+    if state[_KIND] == _VALUE and state.startswith(SIMPLE_HEAD):
+        if not 0 < int.from_bytes(state[_EXPIRY], "big") <= due.expired_ms:
+            return None  # most keys
+    if is_droppable(state, due.expired_ms):
+        return Fate.DROPPABLE
+    held = decode(state)
+    if any(x.kind == Kind.VALUE and 0 < x.expiry_ms <= due.expired_ms for x in held.versions):
+        return Fate.EXPIRED
+    writers = {*held.clock.vector, *(dot.writer for dot in held.clock.beyond)}
+    if is_live(state, 0):
+        return Fate.LONG_CLOCK if len(writers) > 1 else None
+    expiry_ms = max((x.expiry_ms for x in held.versions if x.kind == Kind.PURGED), default=0)
+    if expiry_ms and expiry_ms > due.expired_ms:  # purged by a wrong clock; others have the value
+        return None
+    if max(last_change_ms(held), expiry_ms) <= due.grace_ms:
+        return Fate.DEAD
+    if any(map(due.may_be_backed_up, writers)):
+        return Fate.KEPT
+    return Fate.DEAD if last_change_ms(held) <= due.quiet_ms else None
+
+
+def pruning_of(state: State, due: Due) -> Pruning | None:
+    """Return what to do with the idle entries of a live key's clock, if anything."""
+    idle, changed_ms = idle_writers(state), last_change_ms(state)
+    if idle and changed_ms <= due.grace_ms:
+        return Pruning(idle, False, False)
+    if any(one.payload.startswith(RELIES_ON_CLOCK) for one in state.versions):
+        return None
+    # A put whose context still has a pruned entry is not self-contained, which costs more.
+    is_self_contained = all(x.expiry_ms and is_flagged(x.dot.writer) for x in state.versions)
+    if is_self_contained and len(idle) <= SPARE_ENTRIES:
+        return None
+    # A mark may be needed for a duplicate at another owner, unless all have the same state.
+    is_busy = changed_ms > due.quiet_ms
+    dates = {x: idle_since_ms(state.clock, x) for x in idle if not (is_busy and is_mark(x))}
+    free = [x for x, at in dates.items() if 0 < at <= due.grace_ms or not due.may_be_backed_up(x)]
+    if free:
+        return Pruning(tuple(free), False, is_busy)
+    undated = tuple(writer for writer, at in dates.items() if not at)
+    return Pruning(undated, True, is_busy) if undated and len(dates) > 1 else None
 
 
 def is_plain_value(state: bytes) -> bool:
@@ -69,7 +171,7 @@ def dead_since_ms(state: State) -> int:
 
 
 def is_collectable(state: State, limit_ms: int) -> bool:
-    """Return whether a key's `state` is due for garbage collection, given the cutoff `limit_ms`.
+    """Return whether a key's `state` is garbage whatever the backups hold, as of `limit_ms`.
 
     It is due in two cases:
     - The key was deleted or had expired by the cutoff (a wall-clock time).
@@ -78,28 +180,6 @@ def is_collectable(state: State, limit_ms: int) -> bool:
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms
     return bool(idle_writers(state)) and last_change_ms(state) <= limit_ms
-
-
-def idle_writers(state: State) -> tuple[bytes, ...]:
-    writers = {*state.clock.vector, *(dot.writer for dot in state.clock.beyond)}
-    return tuple(sorted(writers - _used_writers(state)))
-
-
-def without_writers(state: bytes, writers: Iterable[bytes]) -> bytes:
-    held = decode(state)
-    gone = set(writers) - _used_writers(held)
-    vector = {writer: n for writer, n in held.clock.vector.items() if writer not in gone}
-    beyond = [dot for dot in held.clock.beyond if dot.writer not in gone]
-    return encode(State(clock(vector, beyond), held.versions))
-
-
-def writers_in(column: bytes) -> list[bytes]:
-    return [column[i : i + WRITER_BYTES] for i in range(0, len(column), WRITER_BYTES)]
-
-
-def _used_writers(state: State) -> set[bytes]:
-    used = {version.dot.writer for version in state.versions}
-    return used | marks_of({version.put_id for version in state.versions}, state.clock)
 
 
 def _end_ms(version: Version) -> int:

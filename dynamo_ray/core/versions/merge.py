@@ -99,8 +99,9 @@ def _merge_pieces(
     gone = left.keys() - right.keys()
     gone.difference_update(not_covered(gone, table, b.clock))
     kept = {dot: one for dot, one in left.items() if dot not in gone} if gone else dict(left)
+    # A value beats its purged copy, which may come from a node whose clock was wrong.
     for dot in [dot for dot, one in kept.items() if right.get(dot, one) != one]:
-        kept[dot] = max(kept[dot], right[dot], key=_fields)  # a purged copy sorts last and wins
+        kept[dot] = min(kept[dot], right[dot], key=_fields)
     for dot in not_covered(right.keys() - left.keys(), table, a.clock):
         kept[dot] = right[dot]
     gone = left.keys() - kept.keys()

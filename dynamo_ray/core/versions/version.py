@@ -72,6 +72,7 @@ class Version(NamedTuple):
     A placeholder's `payload` is the hash of the value, so that replicas can still be compared.
     `wall_ms` is the wall time at the writing node; merges ignore it. `expiry_ms` is the absolute
     expiry time, or 0 for never. `put_id` identifies the put, so that retries can be recognised.
+    A tombstone has an expiry if all that it replaced expires (versions/self_contained.py).
     """
 
     dot: Dot
@@ -282,6 +283,8 @@ def digest(state: bytes) -> bytes:
 
     The hash stays the same when a node frees an expired value and keeps only that value's hash.
     """
+    if len(state) == PAYLOAD_AT and state[KIND_AT] and state.startswith(SIMPLE_HEAD):
+        return blake2b(state, digest_size=HASH_BYTES).digest()  # a tombstone
     if is_simple(state):
         return blake2b(_purged_simple(state), digest_size=HASH_BYTES).digest()
     shown = _with_versions(state, map(_purged, versions_of(state)))

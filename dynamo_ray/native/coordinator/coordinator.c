@@ -245,6 +245,8 @@ static PyMemberDef coord_members[] = {
      "The shortest time-out with which a quorum read waits for more than a majority of replies."},
     {"deletes", T_ULONGLONG, offsetof(Coordinator, deletes), READONLY,
      "The number of deletes among the keys that `stats` counts as puts."},
+    {"time_offset_s", T_DOUBLE, offsetof(Coordinator, time_offset_s), 0,
+     "The cluster's time minus the monotonic time, for inline serving."},
     {"recent_ms", T_LONGLONG, offsetof(Coordinator, recent_ms), 0,
      "The age below which the read repair of a version is delayed."},
     {"allows_absolute_ttl", T_BOOL, offsetof(Coordinator, allows_absolute_ttl), 0,

@@ -189,6 +189,7 @@ typedef struct {
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
     double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
     char allows_exact_writes;      /* all nodes understand every kind of exact write */
+    double time_offset_s;          /* see `cluster_time_ms` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     double linger_s, now;

@@ -215,7 +215,7 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     Slice payload;
     int rc = 1;
     coord->now = conn->server->now;
-    coord->wall_ms = conn->server->wall_ms;
+    coord->wall_ms = cluster_time_ms(conn->server, coord->time_offset_s);
     if (conn->index < 0 && !read_allowance(conn)) return -1;
     while (rc == 1 && (payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr) {
         rc = conn->index < 0

@@ -119,3 +119,10 @@ bool server_flush(InlineServer *server);
 
 /* Return everything that was borrowed. Call this before any other Python code runs. */
 bool server_end(InlineServer *server);
+
+/* Return the cluster's time, as `ClusterTime.wall_ms` does. `offset_s` is 0 if it is unknown. */
+static inline uint64_t cluster_time_ms(const InlineServer *server, double offset_s) {
+    double agreed_ms = (server->now + offset_s) * 1000;
+    bool is_right = offset_s == 0 || fabs((double)server->wall_ms - agreed_ms) <= TOLERANCE_MS;
+    return is_right || agreed_ms < 0 ? server->wall_ms : (uint64_t)agreed_ms;
+}

@@ -140,7 +140,7 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     Slice payload;
     int rc = 1;
     node->now_ms = (uint64_t)(server->now * 1000);
-    node->wall_ms = server->wall_ms;
+    node->wall_ms = cluster_time_ms(server, node->time_offset_s);
     while ((payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr != NULL &&
            (rc = serve_message(node, conn, payload, counts)) == 1)
         handled += FRAME_HEAD + payload.size;

@@ -121,6 +121,7 @@ static void clear_batch(Node *node) {
     Py_CLEAR(node->doubted);
     Py_CLEAR(node->epochs);
     Py_CLEAR(node->hints);
+    Py_CLEAR(node->pruned);
     if (node->last_key_epoch.obj != NULL) PyBuffer_Release(&node->last_key_epoch);
 }
 
@@ -131,15 +132,16 @@ void undo_batch(Node *node) {
 }
 
 static PyObject *node_begin(Node *node, PyObject *args) {
-    PyObject *last_key_epoch, *ended, *young, *old, *owned, *doubted, *epochs, *hints;
+    PyObject *last_key_epoch, *ended, *young, *old, *owned, *doubted, *epochs, *hints, *pruned;
     const char *prefix;
     Py_ssize_t prefix_size;
     long long hint_room;
     unsigned long long delta_threshold, now_ms, wall_ms;
-    if (!PyArg_ParseTuple(args, "y#OO!O!O!OOO!O!LKKK", &prefix, &prefix_size, &last_key_epoch,
+    if (!PyArg_ParseTuple(args, "y#OO!O!O!OOO!O!LKKKpLO!", &prefix, &prefix_size, &last_key_epoch,
                           &PySet_Type, &ended, &TableType, &young, &TableType, &old, &owned,
                           &doubted, &PyTuple_Type, &epochs, &PyDict_Type, &hints, &hint_room,
-                          &delta_threshold, &now_ms, &wall_ms))
+                          &delta_threshold, &now_ms, &wall_ms, &node->knows_time, &node->expired_ms,
+                          &PyDict_Type, &pruned))
         return NULL;
     bool valid = (prefix_size == 0 || prefix_size == PREFIX_SIZE) && PyAnySet_Check(owned) &&
                  PyAnySet_Check(doubted) && PyTuple_GET_SIZE(epochs) == PyList_GET_SIZE(node->maps);
@@ -163,6 +165,7 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     node->epochs = Py_NewRef(epochs);
     refresh_cache(node);
     node->hints = Py_NewRef(hints);
+    node->pruned = Py_NewRef(pruned);
     node->now_ms = now_ms;
     node->wall_ms = wall_ms;
     node->hint_room = hint_room;
@@ -171,6 +174,10 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     memcpy(node->prefix, prefix, (size_t)prefix_size);
     node->in_batch = true;
     Py_RETURN_NONE;
+}
+
+static PyObject *node_set_time_offset(Node *node, PyObject *offset_s) {
+    return PyArg_Parse(offset_s, "d", &node->time_offset_s) ? Py_NewRef(Py_None) : NULL;
 }
 
 static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
@@ -262,6 +269,8 @@ static PyMethodDef node_methods[] = {
      "Process the request in a frame's payload. Return False if it needs the slow path."},
     {"take_frames", (PyCFunction)node_take_frames, METH_O,
      "Process request frames until one needs the slow path. Return the bytes consumed."},
+    {"set_time_offset", (PyCFunction)node_set_time_offset, METH_O,
+     "Set the cluster's time minus the monotonic time, for inline serving."},
     {"end", (PyCFunction)node_end, METH_NOARGS,
      "Finish the batch, and return its replies and changes as FastResults."},
     {"record_latency", (PyCFunction)(void (*)(void))node_record_latency, METH_FASTCALL,

@@ -73,6 +73,10 @@ typedef struct {
     Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
     Py_buffer last_key_epoch;
     uint64_t now_ms, wall_ms;
+    double time_offset_s; /* see `cluster_time_ms` */
+    long long expired_ms; /* this and the next two are as in `Replica` */
+    int knows_time;
+    PyObject *pruned;
     NodeLimits limits;
     uint8_t prefix[PREFIX_SIZE]; /* begins the writer ids of this incarnation, if `may_mint` */
     bool in_batch, may_mint;

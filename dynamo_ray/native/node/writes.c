@@ -2,6 +2,7 @@
  * int return 1 if done, 0 if the slow path is needed, and -1 on error. */
 #include "versions/mints.h"
 #include "node/node.h"
+#include "versions/self_contained.h"
 
 /* What a node holds for a key. Do not copy the struct, because `state` may point into `view`. */
 typedef struct {
@@ -73,6 +74,15 @@ static bool record_write(Node *node, const Request *request) {
     return append_new(node->write_calls, PyLong_FromUnsignedLongLong(request->call));
 }
 
+/* Check that a state or context cannot bring back a pruned entry; see `PrunedEntries.filter`. */
+static int needs_no_filter(const Node *node, const Row *row, const State *incoming) {
+    if (incoming->writer_count <= 1 || PyDict_GET_SIZE(node->pruned) == 0) return 1;
+    PyObject *key = to_bytes(row->key);
+    int was_pruned = key == NULL ? -1 : PyDict_Contains(node->pruned, key);
+    Py_XDECREF(key);
+    return was_pruned < 0 ? -1 : !was_pruned;
+}
+
 /* ---- Mint */
 
 /* Compute the stored put id of each row. Returns NULL on error. */
@@ -105,9 +115,12 @@ static int choose_dot(Node *node, const Row *row, const State *held, NewVersion 
         if (has_ended) return has_ended < 0 ? -1 : 0;
     }
     const uint8_t *own = latest_own(node, held);
+    bool flagged = version->is_self_contained;
+    if (own != NULL && version->expiry_ms && is_flagged(own) != flagged) own = NULL;
+    if (own == NULL) *last_key_epoch(node) = key_epoch_after(*last_key_epoch(node), flagged);
     memcpy(version->writer, node->prefix, PREFIX_SIZE);
     write_u64(version->writer + PREFIX_SIZE,
-              own != NULL ? read_u64(own + PREFIX_SIZE) : ++*last_key_epoch(node));
+              own != NULL ? read_u64(own + PREFIX_SIZE) : *last_key_epoch(node));
     version->counter = own != NULL ? counter_of(own) + 1 : 1;
     return 1;
 }
@@ -134,8 +147,10 @@ static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first
     NewVersion version = {.wall_ms = node->wall_ms, .stored_id = id->id, .put = row};
     if (!find_held(node, row, &held) || is_retry(node, held.state, id)) return 0;
     if (!find_replaced(row, held.state, &replaced)) return 0;
-    int rc = choose_dot(node, row, held.state, &version);
-    if (rc != 1) return rc;
+    if (row->ttl_ms && !node->knows_time) return 0;
+    int rc = row->context.ptr != NULL ? needs_no_filter(node, row, &replaced) : 1;
+    set_expiry(&version, held.state, &replaced);
+    if (rc != 1 || (rc = choose_dot(node, row, held.state, &version)) != 1) return rc;
     if (!write_delta(&node->delta, &version, &replaced)) return -1;
     Slice encoded = {node->delta.ptr, node->delta.size};
     State delta = state_of(encoded);
@@ -202,8 +217,9 @@ static int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
     if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
     if (held.state != NULL && state_equals(&held.view, row->value))
         return keep_held(node, row, hint_for);
-    int rc = merge_states(&node->merge, held.state, &incoming);
-    if (rc != 1) return rc;
+    if (held.state == NULL && is_droppable(&incoming, node->expired_ms)) return 0;
+    int rc = needs_no_filter(node, row, &incoming);
+    if (rc != 1 || (rc = merge_states(&node->merge, held.state, &incoming)) != 1) return rc;
     if (held.state != NULL && may_repeat_put(node, &incoming)) return 0;
     if (node->merge.result == EQUALS_HELD) return keep_held(node, row, hint_for);
     /* Rule new-dots: a writer id of this node may have come back; see `DotAllocator.watch`. */

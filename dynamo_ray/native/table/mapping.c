@@ -348,6 +348,9 @@ static PyMethodDef table_methods[] = {
      "Extend the sorted index by roughly the given number of keys. Return how many remain."},
     {"unarranged", (PyCFunction)table_drop_order, METH_NOARGS,
      "Free the sorted index. The next range query rebuilds it."},
+    {"garbage", table_garbage, METH_VARARGS,
+     "garbage(end, count, *due): look at `count` keys below the position `end`, which is -1 at "
+     "first. Return the next `end`, 0 after the last key, and the fields of a Garbage."},
     {"ranged", table_range, METH_VARARGS | METH_STATIC,
      "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
      "keys that start with `prefix` and sort after `after`, in key order."},

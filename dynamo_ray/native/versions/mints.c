@@ -1,6 +1,7 @@
 #include "versions/mints.h"
 
 #include "versions/merges.h"
+#include "versions/self_contained.h"
 
 /* ---- put ids */
 
@@ -42,6 +43,15 @@ void hash_put_ids(uint8_t out[HASH_LANES][PUT_ID_SIZE], const Row *puts, size_t 
 static uint64_t expiry_of(uint64_t ttl_ms, uint64_t wall_ms) {
     if (ttl_ms > TTL_MAX_MS) return ttl_ms - TTL_MAX_MS;
     return ttl_ms ? wall_ms + ttl_ms : 0;
+}
+
+void set_expiry(NewVersion *version, const State *held, const State *replaced) {
+    bool is_delete = kind_of(version->put) == TOMBSTONE;
+    version->expiry_ms = expiry_of(version->put->ttl_ms, version->wall_ms);
+    uint64_t others_ms =
+        version->expiry_ms || is_delete ? replaced_expiry_ms(held, replaced) : NO_END;
+    if (is_delete) version->expiry_ms = others_ms == NO_END ? 0 : others_ms;
+    version->is_self_contained = version->expiry_ms && others_ms <= version->expiry_ms;
 }
 
 enum { MAX_DOT_CLOCK = CLOCK_AT + WRITER_SIZE + EXTRA_DOT_SIZE };
@@ -90,7 +100,7 @@ bool write_delta(Buffer *out, const NewVersion *version, const State *replaced) 
     write_u64(fields + COUNTER_IN_VERSION, version->counter);
     fields[KIND_IN_VERSION] = kind_of(put);
     write_u64(fields + WALL_IN_VERSION, version->wall_ms);
-    write_u64(fields + EXPIRY_IN_VERSION, expiry_of(put->ttl_ms, version->wall_ms));
+    write_u64(fields + EXPIRY_IN_VERSION, version->expiry_ms);
     memcpy(fields + PUT_ID_IN_VERSION, version->stored_id, PUT_ID_SIZE);
     write_u32(fields + LENGTH_IN_VERSION, (uint32_t)put->value.size);
     if (put->value.size) memcpy(fields + VERSION_SIZE, put->value.ptr, put->value.size);

@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, wall_ms
+from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask, decoding
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
@@ -42,20 +42,24 @@ class EffectRunner:
         steps: TraceRecorder | None = None,
     ) -> None:
         begin, now = self.machine.on_request, runtime.monotonic()
-        self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
+        self.perform(
+            begin(answer, message, expires, now, self._server.time.wall_ms(), client, steps)
+        )
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
         suspected, now = self._server.detector.suspected, runtime.monotonic()
-        self.perform(self.machine.on_suspected(suspected, new, now, wall_ms()))
+        self.perform(self.machine.on_suspected(suspected, new, now, self._server.time.wall_ms()))
 
     def on_ring(self, ring: Ring) -> None:
-        self.perform(self.machine.on_ring(ring, runtime.monotonic(), wall_ms()))
+        self.perform(self.machine.on_ring(ring, runtime.monotonic(), self._server.time.wall_ms()))
 
     def on_exchanged(self, node: bytes) -> None:
-        self.perform(self.machine.on_exchanged(node, runtime.monotonic(), wall_ms()))
+        self.perform(
+            self.machine.on_exchanged(node, runtime.monotonic(), self._server.time.wall_ms())
+        )
 
     def on_tick(self, now: float) -> None:
-        self.perform(self.machine.on_tick(now, wall_ms()))
+        self.perform(self.machine.on_tick(now, self._server.time.wall_ms()))
 
     def perform(self, out: list[CoordinatorEffect]) -> None:
         for effect in out:
@@ -101,9 +105,13 @@ class EffectRunner:
         if answer is Failure.OVERLOADED:
             answer = FULL
         if isinstance(answer, Failure):
-            self.perform(self.machine.on_failure(call, answer.maybe_received, now, wall_ms()))
+            self.perform(
+                self.machine.on_failure(
+                    call, answer.maybe_received, now, self._server.time.wall_ms()
+                )
+            )
         else:
-            self.perform(self.machine.on_reply(call, answer, now, wall_ms()))
+            self.perform(self.machine.on_reply(call, answer, now, self._server.time.wall_ms()))
 
     def _wake_at(self, wakes_at: float) -> None:
         if self._timer is not None:
@@ -115,4 +123,8 @@ class EffectRunner:
     def _wake(self) -> None:
         self._wakes_at, self._timer = math.inf, None
         now, silence_s = runtime.monotonic(), self._server.detector.silence_s
-        self.perform(self.machine.on_wake(now, wall_ms(), lambda node: silence_s(node, now)))
+        self.perform(
+            self.machine.on_wake(
+                now, self._server.time.wall_ms(), lambda node: silence_s(node, now)
+            )
+        )

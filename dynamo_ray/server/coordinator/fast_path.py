@@ -49,7 +49,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
-from dynamo_ray.server.member import Member, wall_ms
+from dynamo_ray.server.member import Member
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.tick_alignment import until_next_tick
 
@@ -111,7 +111,7 @@ class CoordinatorFastPath:
         self._is_draining = False
         self._checking: asyncio.Task[None] | None = None
         self._restarting: asyncio.Task[None] | None = None
-        compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
+        compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
 
     @property
@@ -146,7 +146,7 @@ class CoordinatorFastPath:
 
         If so, `answer` is called with the reply. Otherwise the caller must serve it in Python.
         """
-        compiled, kind, wall = self._compiled, message.KIND, wall_ms()
+        compiled, kind, wall = self._compiled, message.KIND, self._server.time.wall_ms()
         if isinstance(message, ClientExact):
             options, is_simple = RequestOptions(0, True), not any(message.kinds)
             if READS.isdisjoint(message.kinds):
@@ -204,6 +204,7 @@ class CoordinatorFastPath:
         if self._is_draining:
             return None
         self._update_routes()
+        self._compiled.time_offset_s = self._server.time.offset_s
         return self._server.settings.times.timeout_max_s
 
     def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
@@ -303,7 +304,9 @@ class CoordinatorFastPath:
             # copies in flight. Continue as with a client's retry (rule known-outcomes).
             assert isinstance(message, ClientExact)
             begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
-        out, awaited = runner.machine.take_over(begun, is_answered, sent, now, wall_ms())
+        out, awaited = runner.machine.take_over(
+            begun, is_answered, sent, now, self._server.time.wall_ms()
+        )
         for effect, call in awaited:
             connection = self._connections[self._indexes[effect.node]]
             assert connection is not None
@@ -311,7 +314,7 @@ class CoordinatorFastPath:
             runner.await_call(connection, call.call, effect.call, left_s)
         runner.perform(out)
         if runner is not admitting:
-            admitting.perform(admitting.machine.on_room(now, wall_ms()))
+            admitting.perform(admitting.machine.on_room(now, self._server.time.wall_ms()))
 
     def _answer(
         self,
@@ -475,7 +478,7 @@ class ClientFrames:
     def begin(self, size: int) -> bool:
         if self._server.leaving:
             return False
-        self._now, self._wall_ms = runtime.monotonic(), wall_ms()
+        self._now, self._wall_ms = runtime.monotonic(), self._server.time.wall_ms()
         return self._fast_path.begin(self._now, self._wall_ms)
 
     def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:

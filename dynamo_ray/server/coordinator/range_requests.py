@@ -17,7 +17,7 @@ from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, wall_ms
+from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask
 
 POLL_S = 0.01  # interval for checking whether the replies received so far suffice
@@ -77,7 +77,9 @@ class RangeRequests:
         if message.exact:  # the page's expired keys must fit into one get
             most = min(most, settings.limits.batch_keys)
         request = Range(message.prefix, message.after, most, message.exact)
-        machine = PrefixListing(request, needed, wall_ms(), server.ring, server.detector.suspected)
+        machine = PrefixListing(
+            request, needed, server.time.wall_ms(), server.ring, server.detector.suspected
+        )
         effects: Sequence[Any] = machine.start()
         while not isinstance(effects[0], KeyPage):
             if runtime.monotonic() >= until:

@@ -48,7 +48,7 @@ class NodeFastPath:
         if size < MIN_CHUNK_BYTES:
             return False
         self._began = now = runtime.monotonic()
-        wall_ms = runtime.wall_ms()
+        wall_ms = self._member.time.wall_ms()
         return self._compiled.begin(self._member.placement.ring, int(now * 1000), wall_ms)
 
     def end(self, connection: Connection) -> None:
@@ -97,6 +97,7 @@ class NodeFastPath:
     def lend(self) -> Serving:
         """Prepare the C fast path, and return which kinds of requests it may serve now."""
         # The inline server reads the clocks itself.
+        self._compiled.path.set_time_offset(self._member.time.offset_s)
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
         may_read = self._node.may_reply_at_once

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.replica.replica import DELTA_THRESHOLD
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import Member
@@ -28,8 +28,17 @@ class NodeFeatureNegotiation(FeatureNegotiation):
         self._is_gated = log.storage.is_held_back
         self._is_saving = False
         self._checked: object = None  # the placement for which bulk rounds were last decided
+        self.is_mixed = False
+        """Whether some node runs a release before Level.EARLY_REMOVAL."""
         if self._is_gated:
             log.node.replica.delta_threshold = sys.maxsize  # so that no delta is logged
+
+    def on_view(self) -> None:
+        # Earlier releases can read all that removals write, so they simply stop at a rollback.
+        levels = map(published_level, self._server.view.nodes().values())
+        self.is_mixed = any(level < Level.EARLY_REMOVAL for level in levels)
+        is_supported = not self.is_mixed and self.nodes_support(Level.EARLY_REMOVAL)
+        self._log.node.reaper.is_enabled = is_supported
 
     def on_tick(self) -> None:
         """Enable features that old releases lack, once every node's release supports them."""

@@ -44,6 +44,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
+from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
@@ -98,6 +99,9 @@ class NodeServer(Member):
         self._renewing = False
         self.rebuild = RebuildDriver(self, log, self.submit_local)
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
+        self._backups = BackupDriver(self, log)
+        self.time.on_report = self._on_clock_report
+        replica.knows_time, self._time_due_s = False, 0.0
         self.housekeeping = Housekeeping(self, log, registers, budget)
         log.on_logged = self.housekeeping.on_logged
         compiled = compiled_node(self.node, self.settings)
@@ -137,7 +141,8 @@ class NodeServer(Member):
         if isinstance(message, Poll):
             self.perform(self.node.on_poll(to, message, now_ms))
             return
-        self.perform(self.node.on_request(to, message, fields[0], now_ms, wall_ms(), fields[1]))
+        wall = self.time.wall_ms()
+        self.perform(self.node.on_request(to, message, fields[0], now_ms, wall, fields[1]))
 
     def on_open(self, connection: Connection) -> None:
         if connection.role == PEER:
@@ -149,6 +154,9 @@ class NodeServer(Member):
         if isinstance(asked, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(asked))
             return
+        # Backups of earlier releases do not identify themselves, so other scans do, by a prefix.
+        if kind == COPY and len(fields) < 4 and connection.role != PEER:
+            connection = BackupConnection(connection, self._backups)
         to = (connection, call)
         if kind != LIST or not isinstance(asked, Copy):
             self.submit_local(to, asked, epoch)
@@ -304,6 +312,7 @@ class NodeServer(Member):
         if self._closing:
             return
         unreachable = self._unreachable()
+        self._prepare_removals(unreachable)
         self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
         now = asyncio.get_running_loop().time()
         if now - self.log.synced_at >= self.settings.times.sync_s and self.log.wants_sync:
@@ -317,12 +326,30 @@ class NodeServer(Member):
         self.housekeeping.on_tick(now)
         self._exact_keys.on_tick()
 
+    def _prepare_removals(self, unreachable: frozenset[bytes]) -> None:
+        now_s, reaper = runtime.monotonic(), self.node.reaper
+        # A node that cannot compare its clock goes by that clock after a while, to stay available.
+        self._time_due_s = self._time_due_s or now_s + self.settings.times.timeout_s
+        is_mixed = self._features.is_mixed
+        self.node.replica.knows_time |= is_mixed or now_s >= self._time_due_s
+        self._backups.on_tick(now_s, is_mixed)
+        reaper.on_time(self.time.wall_ms(), self.time.machine.passed_ms(now_s), unreachable)
+
+    def clock_report(self) -> dict[str, Any]:
+        return {**super().clock_report(), **self._backups.report()}
+
+    def _on_clock_report(self, node: bytes, report: dict[str, Any]) -> None:
+        self.node.replica.knows_time |= bool(self.time.offset_s)
+        self._backups.on_report(node, report)
+
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         return self.housekeeping.snapshot()
 
     def on_view(self, ring_changed: bool) -> None:
         self.node.on_placement(self.placement)
         self._incoming.on_view()
+        self._features.on_view()
+        self.node.replica.knows_time |= bool(self.time.offset_s)
         if ring_changed:
             self.rebuild.on_ring(self.ring)
 
@@ -352,8 +379,12 @@ class NodeServer(Member):
             "lane": "Python" if self.fast_path is None else "native",
             "incarnation": self.incarnation.hex(),
             "keys": sum(map(len, replica.maps)),
-            **self._census.count(wall_ms()).status(),
+            **self._census.count(self.time.wall_ms()).status(),
             "bytes": replica.queue.held,
+            "garbage": {
+                "removed": replica.removed,
+                "kept_for_backups": self.node.sweeper.kept_for_backups,
+            },
             "doubted": len(replica.in_doubt),
             "owned": len(replica.owned),
             "strays": self.node.strays,

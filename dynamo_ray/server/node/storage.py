@@ -21,6 +21,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
+from dynamo_ray.storage.backed_up import save_backed_up
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
@@ -151,6 +152,13 @@ class NodeStorage(DurableLog):
                 return False
             self.saved_view = newer
         return True
+
+    def persist_backed_up(self, incarnation: bytes, record: bytes) -> bool:
+        """Save the record of the backups. Return False if it could not be written."""
+        with self._view_lock:
+            arguments = self.disk, incarnation, record
+            what = "the record of backups"
+            return not self._is_closed and try_write(what, save_backed_up, *arguments)
 
     def grant(self, promises: Sequence[Grant]) -> bool:
         what = {one.partition: (one.slot, one.generation) for one in promises}

@@ -8,9 +8,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.garbage import dead_since_ms, is_collectable
+from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import State, Version, purged
+from dynamo_ray.core.versions.version import State, Version, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
 
 OK, FAILED, UNKNOWN, OPEN = "ok", "failed", "unknown", "open"
@@ -90,8 +90,8 @@ class LogEvent(NamedTuple):
 class ReapEvent(NamedTuple):
     """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
-    `before` and `after` are the key's states; `after` is None if the key was removed. Only data
-    that was deleted or had expired by the wall time `limit_ms` may be collected.
+    `before` and `after` are the key's states; `after` is None if the key was removed. `limit_ms` is
+    the latest wall time that a node could rightly take for the present.
     """
 
     at: int
@@ -99,6 +99,13 @@ class ReapEvent(NamedTuple):
     before: bytes
     after: bytes | None
     limit_ms: int
+
+    def exposed(self, state: bytes) -> list[Version]:
+        """Return the unexpired versions in `state` that only the collected data had replaced."""
+        gone, left = decode(self.before), _clock(self.after)
+        own = {version.dot for version in gone.versions}
+        old = (v for v in decode(state).versions if v.dot not in own and gone.clock.covers(v.dot))
+        return [v for v in old if not left.covers(v.dot) and not is_expired(v, self.limit_ms)]
 
 
 class Violation(NamedTuple):
@@ -114,6 +121,8 @@ class RunConfig:
     w: int = 2
     skew_ms: int = 0
     keep_us: int = 0  # nodes remember the put ids of replaced versions at least this long
+    grace_us: int = 0
+    slack_ms: int = 0  # how far a member whose clock a fault has set may be from the true time
 
 
 @dataclass(slots=True)
@@ -131,6 +140,8 @@ class History:
     finals: dict[bytes, dict[str, bytes]] = field(default_factory=dict)
     styles: dict[bytes, str] = field(default_factory=dict)
     reaped: dict[bytes, list[ReapEvent]] = field(default_factory=dict)
+    backups: list[tuple[int, dict[bytes, bytes]]] = field(default_factory=list)
+    """When each finished backup began, and its states."""
     has_settled: bool = True
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
     by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
@@ -223,15 +234,10 @@ class History:
         # version could then reappear (rule joint-removal).
         self.reaped.setdefault(key, []).append(reaped)
         gone = decode(reaped.before)
-        dead = {version.dot for version in gone.versions}
-        if not is_collectable(gone, reaped.limit_ms) or (
-            reaped.after is None and not dead_since_ms(gone)
-        ):
-            text = f"{reaped.node} removed {key!r} while it was live or within the grace period"
-            self.violation("reap", reaped.at, text)
+        if reaped.after is None and not 0 < dead_since_ms(gone) <= reaped.limit_ms:
+            self.violation("reap", reaped.at, f"{reaped.node} removed {key!r} while it was live")
         for name, state in others.items():
-            old = [v.dot for v in decode(state).versions if v.dot not in dead]
-            if any(gone.clock.covers(dot) for dot in old):
+            if reaped.exposed(state):
                 text = f"{reaped.node} removed {key!r} while {name} still held an older version"
                 self.violation("reap", reaped.at, text)
 

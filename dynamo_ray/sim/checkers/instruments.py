@@ -128,6 +128,12 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
 
+    @patches.wrap(Replica, "_ignores")
+    def ignores(original: Any, self: Replica, key: bytes, partition: int, state: bytes) -> Any:
+        if is_ignored := original(self, key, partition, state):
+            witness_of(_current_node(cluster)).record_removal(key, state, None)
+        return is_ignored
+
     @patches.wrap(Registers, "apply")
     def apply(original: Any, *args: Any) -> Any:
         record = original(*args)

@@ -28,7 +28,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
 from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, purged
+from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, is_expired, purged
 from dynamo_ray.sim.checkers.history import (
     FAILED,
     OK,
@@ -72,7 +72,7 @@ class KeyOracle:
 
         Reads may miss these versions. The result includes the versions that they had replaced.
         """
-        # A removal counts only if the key had been deleted or expired for the whole grace period.
+        # A removal counts only if the key was deleted or had expired.
         found: set[Dot] = set()
         for one in self.reaped:
             gone = decode(one.before)
@@ -300,14 +300,20 @@ def expired_hidden(oracle: Oracle) -> Iterable[str]:
     """Check that reads never return an expired value, and never hide a value before its expiry."""
     if oracle.history.config.skew_ms:
         return  # with clock skew, the nodes disagree on when a value expires
+    slack_ms = oracle.history.config.slack_ms
+    for minted in oracle.history.mints:
+        if ttl_ms := oracle.writes[minted.write].ttl_ms:
+            (version,) = (one for one in decode(minted.after).versions if one.dot == minted.dot)
+            if slack_ms and abs(version.expiry_ms - ttl_ms - ms(minted.at)) > slack_ms:
+                yield f"{minted.node} gave write {minted.write} an expiry by a wrong clock"
     for read in oracle.history.reads:
         whole = decode(read.state) if read.state is not None else State()
         hidden = hidden_puts(whole)
         for version in whole.versions:
-            began_ms = ms(read.invoked)
+            began_ms, ended_ms = ms(read.invoked) - slack_ms, ms(read.ended) + slack_ms
             if version.kind == Kind.VALUE and 0 < version.expiry_ms < began_ms:
                 yield f"{_reader(read)} shows a value of {read.key!r} that had expired"
-            is_early = version.expiry_ms > ms(read.ended) + 1 and version.put_id not in hidden
+            is_early = version.expiry_ms > ended_ms + 1 and version.put_id not in hidden
             if version.kind == Kind.PURGED and is_early:
                 yield f"{_reader(read)} hides a value of {read.key!r} that had not expired"
 
@@ -321,9 +327,32 @@ def nothing_revived(oracle: Oracle) -> Iterable[str]:
                 continue
             gone = decode(reaped.before)
             old = of.covered(gone.clock) - {version.dot for version in gone.versions}
-            if back := old.intersection(version.dot for version in decode(state).versions):
+            # A stale copy of an expired version is harmless, unless a read shows its value.
+            versions = [
+                one
+                for one in decode(state).versions
+                if not is_expired(one, reaped.limit_ms) or (at < FOREVER and one.kind == Kind.VALUE)
+            ]
+            if reaped.after is not None:  # the entries that are left still do their work
+                old -= of.covered(decode(reaped.after).clock)
+            if back := old.intersection(version.dot for version in versions):
                 writes = sorted(of.mints[dot].write for dot in back)
                 yield f"{where} shows replaced writes {writes} of {key!r} after tombstone removal"
+
+
+def backups_harmless(oracle: Oracle) -> Iterable[str]:
+    """Check rule backup-grace: merging a backup younger than `grace_s` would revive no value."""
+    config = oracle.history.config
+    young_us = config.grace_us - (2 * config.skew_ms + config.slack_ms + 1) * MILLISECOND
+    for began, saved in oracle.history.backups:
+        for key, state in saved.items():
+            of = oracle.of(key)
+            for reaped in of.reaped:
+                # The grace period counts from the key's last write, even if the backup missed it.
+                written = max(of.mints[one.dot].at for one in decode(reaped.before).versions)
+                is_young = reaped.at - min(began, written) < young_us
+                if is_young and any(one.kind == Kind.VALUE for one in reaped.exposed(state)):
+                    yield f"{reaped.node} forgot that a backup's value of {key!r} was replaced"
 
 
 def nothing_reappears(oracle: Oracle) -> Iterable[str]:
@@ -425,6 +454,7 @@ CHECKERS: tuple[Callable[[Oracle], Iterable[str]], ...] = (
     reads_see_writes,
     expired_hidden,
     nothing_revived,
+    backups_harmless,
     nothing_reappears,
     elements_kept,
     no_breach,

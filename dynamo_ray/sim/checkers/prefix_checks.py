@@ -132,7 +132,10 @@ class PageChecker:
         (expiry_ms,) = (v.expiry_ms for v in decode(minted.after).versions if v.dot == dot)
         if not expiry_ms or self._oracle.history.config.skew_ms:
             return not (expiry_ms and throughout)
-        return expiry_ms > ms(page.ended) + 1 if throughout else expiry_ms >= ms(page.sent_at)
+        slack_ms = self._oracle.history.config.slack_ms
+        if throughout:
+            return expiry_ms > ms(page.ended) + 1 + slack_ms
+        return expiry_ms >= ms(page.sent_at) - slack_ms
 
     def _replaced(self, key: bytes) -> Mapping[Dot, set[Dot]]:
         if key not in self._closures:

@@ -18,12 +18,15 @@ from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.replica.fast_path import FastChanges
-from dynamo_ray.core.versions.clock import EMPTY, clock
+from dynamo_ray.core.versions.clock import EMPTY, Clock, clock, join
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.duplicate_puts import is_mark
+from dynamo_ray.core.versions.pruning import entries_of
+from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import State, Version, encode
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import ReapEvent, decode
+from dynamo_ray.sim.checkers.ordinary_keys import ms
 from dynamo_ray.sim.faults.releases import is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import mints_in
@@ -257,11 +260,9 @@ class Witness:
         row = row._replace(state=row.state and apply_record(held, row.state))
         is_owner = row.partition in host.replica.owned
         if is_owner and held is not None and (row.state is None or not has_seen(row.state, held)):
-            peers = [peer for peer in host.peers.values() if peer.is_member]
-            others = {p.name: p.witness.logged.get(row.key) for p in peers}
-            limit_ms = host.wall_ms - int(host.settings.times.grace_s * 1000)
-            reaped = ReapEvent(host.now_us, host.name, held, row.state, limit_ms)
-            history.on_reaped(row.key, reaped, {p: one for p, one in others.items() if one})
+            self.record_removal(row.key, held, row.state)
+        elif held and row.state is None and is_droppable(held, host.replica.expired_ms):
+            self.record_removal(row.key, held, None)
         was_hinted = self._hinted.pop(row.key, b"")
         if row.state is None:
             self.logged.pop(row.key, None)
@@ -282,9 +283,20 @@ class Witness:
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.violation("hints", text)
 
+    def record_removal(self, key: bytes, before: bytes, after: bytes | None) -> None:
+        """Record that this node removed or ignored a key's state, or entries of its clock."""
+        host = self._host
+        others = {p.name: p.witness.logged.get(key) for p in host.peers.values() if p.is_member}
+        config = host.history.config
+        limit_ms = ms(host.now_us) + config.skew_ms + config.slack_ms + 1
+        reaped = ReapEvent(host.now_us, host.name, before, after, limit_ms)
+        host.history.on_reaped(key, reaped, {p: one for p, one in others.items() if one})
+
     def _check_delivered(self, row: LogRow, held: bytes | None) -> None:
         """Check that an owner has fsynced `held`, the copy of a key that this node is deleting."""
         host = self._host
+        if held is not None and self._has_accounted_for(row.key, None, held):
+            return
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         owners = [one for one in nodes if one is not host and one.id in ids]
         # The owner may have been replaced between its acknowledgement and this log record.
@@ -294,10 +306,18 @@ class Witness:
             kept = owner.witness.synced.get(row.key)
             if held is None or kept == held:
                 return
-            if kept is not None and has_seen(kept, held):
+            if kept is not None and self._has_accounted_for(row.key, kept, held):
                 return
         text = f"{host.name} deleted its copy of {row.key!r} before an owner fsynced it"
         host.violation("let go", text)
+
+    def _has_accounted_for(self, key: bytes, held: bytes | None, state: bytes) -> bool:
+        """Return whether all writes in `state` are covered by `held`, or were garbage-collected."""
+        known = decode(held).clock if held else EMPTY
+        for one in self._host.history.reaped.get(key, ()):
+            gone, left = decode(one.before).clock, decode(one.after).clock if one.after else EMPTY
+            known = join(known, entries_of(gone, _writers(gone) - _writers(left)))
+        return has_seen(encode(State(known)), state)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
         """Return the hinted-handoff copy of `key` that this node stored before it became an owner.
@@ -336,7 +356,7 @@ class Witness:
             # The node may have removed a tombstone or a delivered copy after it prepared the reply.
             reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
             logged = known, self._deleted.get(key), *reaped
-            if not any(has_seen(one, state) for one in logged if one is not None):
+            if not any(self._has_accounted_for(key, one, state) for one in logged if one):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
                 host.violation("persist", text)
 
@@ -406,8 +426,12 @@ def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | No
 def has_seen(state: bytes, other: bytes) -> bool:
     """Return whether the vector clock of `state` dominates or equals the clock of `other`."""
     known = decode(other).clock
-    nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
-    return decode(state).clock.includes(clock(nodes, known.beyond))
+    nodes = {writer for writer in _writers(known) if not is_mark(writer)}
+    return decode(state).clock.includes(entries_of(known, nodes))
+
+
+def _writers(of: Clock) -> set[bytes]:
+    return {*of.vector, *(dot.writer for dot in of.beyond)}
 
 
 def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
@@ -432,7 +456,7 @@ def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
     before, now = decode(synced), decode(logged).clock
     if now.includes(before.clock):
         return synced
-    writers = {*now.vector, *(dot.writer for dot in now.beyond)}
+    writers = _writers(now)
     vector = {writer: n for writer, n in before.clock.vector.items() if writer in writers}
     beyond = [dot for dot in before.clock.beyond if dot.writer in writers]
     versions = tuple(one for one in before.versions if one.dot.writer in writers)

@@ -10,8 +10,10 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.hosts import Host, NodeHost
 from dynamo_ray.sim.plan import DISK_FAULTS
 from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.workloads.backups import start_backup
 
 CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
+CLOCK_SLACK_MS = 2000  # a member learns the time from a reply, which a slow link delays
 Undo = Callable[[], None]
 
 
@@ -67,6 +69,9 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     if fault.kind == "upgrade":
         cluster.upgrade.begin()
         return _no_undo
+    if fault.kind == "backup":
+        start_backup(cluster)
+        return _no_undo
     if fault.kind == "take back":
         return _no_undo if cluster.upgrade.roll_back() else None
     host = cluster.members.get(fault.host)
@@ -80,6 +85,10 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
         return _pause(host)
     if fault.kind == "busy":
         return _slow_down(host)
+    if fault.kind == "clock":
+        cluster.history.config.slack_ms = CLOCK_SLACK_MS
+        host.set_clock(float(fault.other))
+        return partial(host.set_clock, 0.0)
     if fault.kind == "reset":
         cluster.network.reset(host.name)
         return _no_undo

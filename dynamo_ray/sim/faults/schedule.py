@@ -10,6 +10,8 @@ and upgrades are not undone. The kinds of faults are:
     stop            a member shuts down gracefully, and restarts later
     pause           a member is suspended while its clocks keep running
     busy            every callback in a member takes time, as on an overloaded machine
+    clock           a member's system clock is set forward or back
+    backup          a client makes a backup, for which tombstones must be kept
     cut, split      one direction of one link is blocked (cut), or all links of a node (split)
     full            a node's disk is full or nearly full
     crowded         a node measures low memory or disk space, and refuses new data
@@ -58,6 +60,7 @@ class Fault:
 
     - For a blocked link (`cut`), it is the host at the far end.
     - For a resource shortage (`crowded`), it names the resource.
+    - For a wrong `clock`, it is the error in seconds.
     - For file damage, it is the path prefix of the files to damage.
     """
 
@@ -81,6 +84,22 @@ def draw_schedule(plan: Plan, rng: Random) -> tuple[Fault, ...]:
         _random_fault(plan, rng, rng.choice(kinds), span_us, bad_disks)
         for _ in range(plan.fault_count)
     )
+
+
+def draw_clocks_and_backups(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return backups, and a wrong clock at one member, for a run whose other clocks are right."""
+    if not plan.faults or not plan.clients or plan.skew_ms > 50:
+        return ()
+    span_us = plan.operations * plan.think_us * 2
+    backups = rng.randint(0, 2) if plan.reaps else 0
+    found = [Fault("backup", "", rng.randint(0, span_us)) for _ in range(backups)]
+    # Exact keys do not use the cluster's time, and earlier releases go by their own clocks.
+    is_covered = plan.nodes > 2 and not (plan.exact_clients or plan.is_mixed or plan.changes)
+    if plan.ttl_share and is_covered:
+        host = rng.choice((f"n{rng.randint(1, plan.nodes)}",) * 3 + ("c1",))
+        error_s = rng.choice((-7200, -5, 5, 7200))
+        found.append(Fault("clock", host, rng.randint(0, span_us), span_us, str(error_s)))
+    return tuple(found)
 
 
 def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:

@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPeer
+from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPeer, Wake
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.repair import reap as reaping
+from dynamo_ray.core.repair import sweep
+from dynamo_ray.core.repair.backed_up import NO_BACKUP, BackedUp
 from dynamo_ray.core.repair.pace import RateLimiter
-from dynamo_ray.core.repair.reap import COST_PER_TICK, KEYS_PER_SLICE
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
@@ -30,10 +32,28 @@ GONE = version(dot("a", 2), None)._replace(wall_ms=1_000)
 TOMBSTONE = state(GONE)
 LATE = 1_000 + GRACE_MS
 NOBODY: frozenset[bytes] = frozenset()
+DROP_MS = 15_000
+STEP_BYTES = sweep.STEP_COST * sweep.BYTES_PER_COST
+
+
+@pytest.fixture(autouse=True)
+def scan_at_every_tick(monkeypatch):
+    monkeypatch.setattr(sweep, "SCAN_S", 1e-3)
+    monkeypatch.setattr(sweep, "CLOCK_SCAN_S", 1e-3)
+    monkeypatch.setattr(sweep, "MAX_HASTE", 1)
+    monkeypatch.setattr(reaping, "FILL_MS", 0)
+
+
+def tick(at, now_ms, wall_ms, unreachable=NOBODY):
+    at.reaper.on_time(wall_ms, wall_ms, unreachable)
+    return at.on_tick(now_ms, wall_ms, unreachable)
 
 
 def node(me: bytes = A, **held: bytes) -> Node:
-    """Return a node that holds the given keys and states, all of them fsynced."""
+    """Return a node that holds the given keys and states, all of them fsynced.
+
+    It knows nothing of backups, so it keeps each tombstone for `grace_s`.
+    """
     maps = [{key.encode(): value for key, value in held.items()}]
     owned = frozenset({0}) if me in RING.owners(0) else frozenset[int]()
     result = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
@@ -41,6 +61,7 @@ def node(me: bytes = A, **held: bytes) -> Node:
     no_rounds = RepairSchedule(me, alone, TIMES.repair_s)
     result.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
     result.on_incarnation(incarnation(1))
+    result.reaper.is_enabled = True
     return result
 
 
@@ -59,11 +80,11 @@ def answered(at: Node, asked: dict[bytes, Any], same: bool = True) -> list[Any]:
 
 def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
     """Confirm both rounds of a reap at all nodes, and return the effects of the last answer."""
-    first = questions(at.on_tick(now_ms, wall_ms, NOBODY))
+    first = questions(tick(at, now_ms, wall_ms, NOBODY))
     assert set(first) == {B, C, D}
     assert answered(at, first) == []
-    at.on_tick(now_ms, wall_ms, NOBODY)
-    second = questions(at.on_tick(now_ms + MESSAGE_MS, wall_ms, NOBODY))
+    tick(at, now_ms, wall_ms, NOBODY)
+    second = questions(tick(at, now_ms + MESSAGE_MS, wall_ms, NOBODY))
     assert set(second) == {B, C, D}
     return answered(at, second)
 
@@ -71,7 +92,7 @@ def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
 def test_tombstone_is_removed_after_all_replicas_have_twice_confirmed_that_they_store_it() -> None:
     at = node(k=TOMBSTONE)
     out = reaped(at)
-    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None], [])
     assert questions(out) == {B: reap, C: reap}
     assert [e for e in out if isinstance(e, Persist)] == [Persist(1, [0], [b"k"], [None], ())]
     assert at.replica.maps[0] == {}
@@ -79,34 +100,35 @@ def test_tombstone_is_removed_after_all_replicas_have_twice_confirmed_that_they_
 
 def test_second_round_of_tombstone_removal_waits_until_messages_in_flight_have_expired() -> None:
     at = node(k=TOMBSTONE)
-    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
-    assert at.on_tick(50, LATE, NOBODY) == []  # the wait starts at the tick after the answers
-    assert at.on_tick(50 + MESSAGE_MS - 1, LATE, NOBODY) == []
-    assert questions(at.on_tick(50 + MESSAGE_MS, LATE, NOBODY))
+    answered(at, questions(tick(at, 0, LATE, NOBODY)))
+    assert tick(at, 50, LATE, NOBODY) == []  # the wait starts at the tick after the answers
+    assert tick(at, 50 + MESSAGE_MS - 1, LATE, NOBODY) == []
+    assert questions(tick(at, 50 + MESSAGE_MS, LATE, NOBODY))
 
 
 def test_reaper_skips_live_keys_and_tombstones_within_grace_time() -> None:
     at = node(k=TOMBSTONE, alive=state(version(dot("a", 1), b"v")))
-    assert at.on_tick(0, LATE - 1, NOBODY) == []
-    (asked,) = set(map(str, questions(at.on_tick(0, LATE, NOBODY)).values()))
+    assert tick(at, 0, LATE - 1, NOBODY) == []
+    (asked,) = set(map(str, questions(tick(at, 1, LATE, NOBODY)).values()))
     assert "alive" not in asked
 
 
 def test_only_the_first_owner_of_a_partition_starts_tombstone_removal() -> None:
     for other in (B, C):
-        assert node(other, k=TOMBSTONE).on_tick(0, LATE, NOBODY) == []
-    assert not questions(node(D, k=TOMBSTONE).on_tick(0, LATE, NOBODY))
+        assert tick(node(other, k=TOMBSTONE), 0, LATE, NOBODY) == []
+    assert not questions(tick(node(D, k=TOMBSTONE), 0, LATE, NOBODY))
 
 
 @pytest.mark.parametrize("away", [B, D], ids=["an owner", "any member"])
 def test_tombstone_is_not_garbage_collected_while_any_member_is_unreachable(away: bytes) -> None:
     at = node(k=TOMBSTONE)
-    assert at.on_tick(0, LATE, frozenset({away})) == []
-    first = questions(at.on_tick(1, LATE, NOBODY))
-    at.on_tick(2, LATE, frozenset({away}))
+    assert tick(at, 0, LATE, frozenset({away})) == []
+    first = questions(tick(at, 1, LATE, NOBODY))
+    tick(at, 2, LATE, frozenset({away}))
     assert answered(at, first) == []
-    assert questions(at.on_tick(3, LATE, NOBODY))  # the reap starts over
-    assert at.on_tick(4 + MESSAGE_MS, LATE, NOBODY) == []
+    for now_ms in 3, 3 + MESSAGE_MS:
+        assert tick(at, now_ms, LATE, frozenset({away})) == []
+    assert set(questions(tick(at, 4 + MESSAGE_MS, LATE, NOBODY))) == {B, C, D}
 
 
 @pytest.mark.parametrize("end", [Confirmed([False]), Refused(Code.NOT_READY), None])
@@ -115,40 +137,40 @@ def test_tombstone_is_kept_if_any_node_refuses_its_removal_or_does_not_answer(
     who: bytes, end: Any
 ) -> None:
     at = node(k=TOMBSTONE)
-    first = questions(at.on_tick(0, LATE, NOBODY))
+    first = questions(tick(at, 0, LATE, NOBODY))
     at.on_peer(who, first[who], end)
     for other in {B, C, D} - {who}:
         assert at.on_peer(other, first[other], Confirmed([True])) == []
-    again = questions(at.on_tick(1, LATE, NOBODY))
+    again = questions(tick(at, 1, LATE, NOBODY))
     assert set(again) == {B, C, D} and answered(at, again) == [], "the reap starts over"
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
 def test_tombstone_is_kept_if_peers_report_a_different_state_just_before_its_removal() -> None:
     at = node(k=TOMBSTONE)
-    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
-    at.on_tick(0, LATE, NOBODY)
-    second = questions(at.on_tick(MESSAGE_MS, LATE, NOBODY))
+    answered(at, questions(tick(at, 0, LATE, NOBODY)))
+    tick(at, 0, LATE, NOBODY)
+    second = questions(tick(at, MESSAGE_MS, LATE, NOBODY))
     assert answered(at, second, same=False) == []
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
 def test_late_reply_from_an_aborted_round_of_tombstone_removal_is_ignored() -> None:
     at = node(k=TOMBSTONE)
-    first = questions(at.on_tick(0, LATE, NOBODY))
-    at.on_tick(1, LATE, frozenset({D}))
-    second = questions(at.on_tick(2, LATE, NOBODY))
+    first = questions(tick(at, 0, LATE, NOBODY))
+    at.on_peer(D, first[D], None)
+    second = questions(tick(at, 2, LATE, NOBODY))
     assert first[B] == second[B]
     assert answered(at, first) == []
-    at.on_tick(3, LATE, NOBODY)
-    assert at.on_tick(3 + MESSAGE_MS, LATE, NOBODY) == []  # the second request is still open
+    tick(at, 3, LATE, NOBODY)
+    assert tick(at, 3 + MESSAGE_MS, LATE, NOBODY) == []  # the second request is still open
 
 
 # Answers to confirmation requests.
 
 
 def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
-    at.on_tick(0, LATE, frozenset(RING.owners(0)))
+    tick(at, 0, LATE, frozenset(RING.owners(0)))
     out = at.on_request("a", Confirm([key], [0], [digest(held)]), 0, 0, 0)
     (reply,) = [
         e.message for e in out + at.on_synced(at.replica.queue.last) if isinstance(e, SendReply)
@@ -180,7 +202,7 @@ def test_non_owner_agrees_to_remove_a_tombstone_only_if_it_lacks_the_key() -> No
 
 def test_owner_refuses_to_remove_a_tombstone_until_the_grace_period_ends_on_its_own_clock() -> None:
     at = node(B, k=TOMBSTONE)
-    at.on_tick(0, LATE - 1, NOBODY)
+    tick(at, 0, LATE - 1, NOBODY)
     (reply,) = at.on_request("a", Confirm([b"k"], [0], [digest(TOMBSTONE)]), 0, 0, 0)
     assert reply.message.same == [False]
 
@@ -190,24 +212,26 @@ def test_key_is_not_garbage_collected_if_it_changes_while_peers_are_asked_to_agr
     live = version(dot("a", 5), b"v")
     held = state(live, also_seen=[dot("b", 1)])
     at = node(k=held)
-    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
-    at.on_tick(0, LATE, NOBODY)
-    second = questions(at.on_tick(MESSAGE_MS, LATE, NOBODY))
+    answered(at, questions(tick(at, 0, LATE, NOBODY)))
+    tick(at, 0, LATE, NOBODY)
+    second = questions(tick(at, MESSAGE_MS, LATE, NOBODY))
     deleted = state(version(dot("a", 6), None), also_seen=[dot("a", 5), dot("b", 1)])
     at.on_request("co", Merge([b"k"], [0], [deleted]), 0, 0, 0)
-    assert answered(at, second) == []
+    reaps = questions(answered(at, second)).values()
+    assert [one.writers for one in reaps] == [[writer("b")]] * 2, "only what was confirmed"
+    assert at.replica.maps[0] == {b"k": deleted}
 
 
 def test_tombstone_removal_asks_the_peers_again_if_a_reply_has_the_wrong_length() -> None:
     at = node(k=TOMBSTONE)
-    first = questions(at.on_tick(0, LATE, NOBODY))
+    first = questions(tick(at, 0, LATE, NOBODY))
     assert at.on_peer(B, first[B], Confirmed([])) == []
-    assert questions(at.on_tick(1, LATE, NOBODY))
+    assert questions(tick(at, 1, LATE, NOBODY))
 
 
 def test_owner_agrees_to_remove_a_tombstone_only_after_it_has_fsynced_the_tombstone() -> None:
     at = node(B)
-    at.on_tick(0, LATE, NOBODY)
+    tick(at, 0, LATE, NOBODY)
     at.on_request("co", Merge([b"k"], [0], [TOMBSTONE]), 0, 0, 0)
     request = Confirm([b"k"], [0], [digest(TOMBSTONE)])
     assert at.on_request("a", request, 0, 0, 0) == []
@@ -241,16 +265,18 @@ def test_vector_clock_entry_is_pruned_if_its_node_wrote_none_of_the_current_valu
     held = state(live, also_seen=[dot("b", 1), dot("c", 7)])
     at = node(k=held)
     out = reaped(at)
-    reap = Reap([b"k"], [0], [digest(held)], [writer("b") + writer("c")])
+    reap = Reap([b"k"], [0], [digest(held)], [writer("b") + writer("c")], [0])
     assert questions(out) == {B: reap, C: reap}
     assert at.replica.maps[0] == {b"k": state(live)}
 
 
-def test_expired_value_is_discarded_after_an_hour_without_changing_the_keys_merkle_digest() -> None:
-    held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
+def test_expired_value_is_discarded_without_changing_the_keys_merkle_digest() -> None:
+    held = state(
+        version(dot("a", 2), b"v" * 100)._replace(expiry_ms=5_000), also_seen=[dot("a", 1)]
+    )
     at = node(B, k=held)
-    assert at.on_tick(0, 5_000 + HOUR_MS - 1, NOBODY) == []
-    (record,) = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    assert tick(at, 0, 5_000 + DROP_MS - 1, NOBODY) == []
+    (record,) = tick(at, 1, 5_000 + DROP_MS, NOBODY)
     (purged_state,) = record.states
     assert at.replica.maps[0] == {b"k": purged_state} and len(purged_state) < len(held)
     assert decode(purged_state).versions[0].kind == Kind.PURGED
@@ -258,68 +284,101 @@ def test_expired_value_is_discarded_after_an_hour_without_changing_the_keys_merk
 
 
 def test_purge_of_an_expired_hinted_copy_frees_hint_space() -> None:
-    held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
+    held = state(
+        version(dot("a", 2), b"v" * 100)._replace(expiry_ms=5_000), also_seen=[dot("a", 1)]
+    )
     at = node(D, k=held)
     at.replica.load_hints({b"k": B})
-    _, record = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    _, record = tick(at, 0, 5_000 + HOUR_MS, NOBODY)
     assert record.hints == [B] and len(record.states[0]) < len(held)
     limit = SETTINGS.limits.hint_bytes - len(record.states[0])
     assert at.replica.hints.has_room(limit) and not at.replica.hints.has_room(limit + 1)
 
 
 def test_an_expired_value_is_garbage_collected_like_a_tombstone() -> None:
-    held = state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000))
+    held = state(version(dot("a", 2), b"v")._replace(expiry_ms=5_000))
     at = node(k=held)
-    at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    tick(at, 0, 5_000 + HOUR_MS, NOBODY)
     at.on_synced(1)
     reaped(at, 1, 5_000 + HOUR_MS + GRACE_MS)
     assert at.replica.maps[0] == {}
 
 
 def test_expired_values_are_purged_a_few_per_tick() -> None:
-    big = b"v" * (COST_PER_TICK // 4)
+    big = b"v" * (STEP_BYTES // 4)
     held = {
-        f"k{i}": state(version(dot("a", i + 1), big)._replace(expiry_ms=5_000)) for i in range(20)
+        f"k{i}": state(version(dot("a", i + 2), big)._replace(expiry_ms=5_000)) for i in range(20)
     }
     at = node(B, **held)
     shares = []
     for _ in range(20):
-        out = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+        out = tick(at, 0, 5_000 + HOUR_MS, NOBODY)
         shares.append(sum(len(e.keys) for e in out if isinstance(e, Persist)))
     assert sum(shares) == 20 and max(shares) <= 5
 
 
 def test_expired_values_are_purged_even_if_large_live_values_precede_them_in_the_scan() -> None:
     """Large live values come first in each scan, and must not use up every tick's budget."""
-    dots = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
+    dots = version(dot("a", 1), b"v" * (STEP_BYTES // 16))._replace(expiry_ms=1 << 50)
     held = {f"a{i:02}": state(dots) for i in range(20)}
     expired = state(version(dot("b", 1), b"v" * 100)._replace(expiry_ms=5_000))
     held |= {f"b{i:02}": expired for i in range(20)}
     at = node(B, **held)
     purged = 0
     for _ in range(6):
-        out = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+        out = tick(at, 0, 5_000 + HOUR_MS, NOBODY)
         purged += sum(len(e.keys) for e in out if isinstance(e, Persist))
     assert purged == 20
 
 
 def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_request() -> None:
     alive = state(version(dot("a", 1), b"v"))
-    held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_PER_SLICE)}
+    held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(400)}
     at = node(**held)
-    asked = [questions(at.on_tick(now, LATE, NOBODY)) for now in range(50)]
+    asked = [questions(tick(at, now, LATE, NOBODY)) for now in range(50)]
     (request,) = {id(one) for ask in asked for one in ask.values()}
     batch = at.reaper._confirming
     assert request and len(batch.keys) == 8
 
 
-def test_scan_for_tombstones_covers_all_keys_within_a_tenth_of_the_grace_period() -> None:
-    """The keys per tick grow with the key count, so that a scan takes at most about 100 ticks."""
-    alive = state(version(dot("a", 1), b"v"))
-    for count, ticks in ((30_000, range(95, 106)), (300, range(25, 35))):
-        at = node(**{f"k{i:05}": alive for i in range(count)}, last=TOMBSTONE)
-        needed = next(now for now in range(1000) if questions(at.on_tick(now, LATE, NOBODY)))
-        assert needed in ticks
+def test_scan_continues_between_ticks_only_while_it_finds_garbage() -> None:
+    value = version(dot("a", 1), b"v")._replace(expiry_ms=5_000)
+    at = node(B, **{f"k{i}": state(value) for i in range(10_000)})
+    assert tick(at, 0, 5_000) == []
+    at = node(B, **{f"k{i}": state(value) for i in range(10_000)})
+    out = tick(at, 0, 5_000 + DROP_MS)
+    while any(isinstance(effect, Wake) for effect in out):
+        assert sum(len(one.keys) for one in out if isinstance(one, Persist)) <= 1000
+        out = at.on_wake(0)
+    assert at.replica.maps[0] == {}
+
+
+def test_tombstone_that_no_backup_needs_goes_once_its_delete_cannot_be_retried() -> None:
+    at = node(k=TOMBSTONE)
+    at.reaper.backed_up.last_ms = NO_BACKUP
+    due_ms = GONE.wall_ms + int(TIMES.remember_s * 1000) - MESSAGE_MS
+    assert tick(at, 0, due_ms - 1) == []
+    reaped(at, 1, due_ms)
+    assert at.replica.maps[0] == {}
+
+
+@pytest.mark.parametrize("value", [None, b"v"], ids=["tombstone", "clock entry"])
+def test_backup_that_only_another_node_knows_of_stops_an_early_removal(value) -> None:
+    held = state(version(dot("a", 1), value), also_seen=[dot("b", 1)])
+    at, theirs = node(k=held), BackedUp()
+    at.reaper.backed_up.last_ms = NO_BACKUP
+    theirs.add([writer("b")], 1_000)
+    answered(at, questions(tick(at, 0, LATE // 2)))
+    tick(at, 0, LATE // 2)
+    second = questions(tick(at, MESSAGE_MS, LATE // 2))
+    at.on_peer(D, second.pop(D), Confirmed([True], theirs.encode()))
+    assert answered(at, second) == [] and at.replica.maps[0] == {b"k": held}
+
+
+def test_no_key_is_removed_while_a_node_runs_an_earlier_release() -> None:
+    at = node(k=TOMBSTONE, old=state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000)))
+    at.reaper.is_enabled = False
+    assert not questions(tick(at, 0, LATE)) and len(at.replica.maps[0]) == 2
 
 
 def test_node_does_not_reuse_a_vector_clock_id_that_was_pruned_from_the_key() -> None:
@@ -337,7 +396,7 @@ def test_node_does_not_reuse_a_vector_clock_id_that_was_pruned_from_the_key() ->
 
 
 def test_many_tombstones_are_all_removed() -> None:
-    count = 3 * KEYS_PER_SLICE + 7
+    count = 3 * reaping.BATCH_KEYS[0] + 7
     at = node(**{f"k{i}": state(GONE._replace(dot=dot("a", i + 1))) for i in range(count)})
     now = 0
     while at.replica.maps[0]:
@@ -345,7 +404,7 @@ def test_many_tombstones_are_all_removed() -> None:
         assert now < 100_000
         at.on_appended(at.replica.queue.last)
         at.on_synced(at.replica.queue.last)
-        for other, message in questions(at.on_tick(now, LATE, NOBODY)).items():
+        for other, message in questions(tick(at, now, LATE, NOBODY)).items():
             reply = Confirmed([True] * len(message.keys))
             for owner, reap in questions(at.on_peer(other, message, reply)).items():
                 at.on_peer(owner, reap, Merged())

@@ -20,9 +20,10 @@ from dynamo_ray.core.versions.duplicate_puts import (
     visible_state,
     with_mark,
 )
-from dynamo_ray.core.versions.garbage import dead_since_ms, idle_writers, without_writers
+from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import mint, stored_put_id
+from dynamo_ray.core.versions.pruning import idle_writers, without_writers
 from dynamo_ray.core.versions.version import Kind, clock_of, decode
 from tests.core.histories import body, dot, state
 from tests.core.histories import version as plain_version

@@ -11,12 +11,10 @@ from hypothesis import strategies as st
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.garbage import (
     dead_since_ms,
-    idle_writers,
     is_plain_value,
     last_change_ms,
-    without_writers,
-    writers_in,
 )
+from dynamo_ray.core.versions.pruning import idle_writers, without_writers, writers_in
 from dynamo_ray.core.versions.version import Kind, State, decode, decode_strict, encode, purged
 from tests.core.histories import dot, state, version, writer
 

@@ -22,12 +22,10 @@ from dynamo_ray.core.repair import (
 )
 from dynamo_ray.core.repair.sync import Comparison
 from dynamo_ray.core.replica import replica
-from dynamo_ray.core.versions.garbage import is_collectable
 from dynamo_ray.core.versions.version import (
     State,
     decode,
     encode,
-    hide_expired,
     is_expired,
 )
 from dynamo_ray.sim.faults.schedule import Fault
@@ -143,13 +141,13 @@ def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch]
     """Return a patch that makes a node confirm any state wherever `always` returns true."""
 
     def remove(patch: Patch) -> None:
-        def holds(self: replica.Replica, key: bytes, partition: int, known: bytes) -> bool:
-            return always(self, partition) or original(self, key, partition, known)
+        def holds(self: replica.Replica, key: bytes, partition: int, *known) -> bool:
+            return always(self, partition) or original(self, key, partition, *known)
 
-        def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
+        def confirm(self: replica.Replica, to: object, message: Confirm, *more) -> object:
             with pytest.MonkeyPatch.context() as inside:
                 inside.setattr(forget, "_holds", holds)
-                return confirmed(self, to, message, limit_ms)
+                return confirmed(self, to, message, *more)
 
         original, confirmed = forget._holds, forget.confirm
         patch.setattr(node, "confirm", confirm)
@@ -162,47 +160,30 @@ others_not_asked = _holding(lambda self, partition: partition not in self.owned)
 
 
 def changed_state_reaped(patch: Patch) -> None:
-    def reap(self: replica.Replica, to: object, message: Reap) -> object:
+    def reap(self: replica.Replica, to: object, message: Reap, *more) -> object:
         with pytest.MonkeyPatch.context() as inside:
-            inside.setattr(forget, "_holds", lambda self, key, p, known: key in self.maps[p])
-            return original(self, to, message)
+            inside.setattr(forget, "_holds", lambda self, key, p, *known: key in self.maps[p])
+            return original(self, to, message, *more)
 
     original = forget.reap
     patch.setattr(node, "reap", reap)
 
 
 def unreachable_nodes_not_asked(patch: Patch) -> None:
-    def on_tick(
-        self: reap.Reaper, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]
-    ) -> object:
-        everybody = self._members
-        self._members = [member for member in everybody if member not in unreachable]
-        effects = original(self, now_ms, wall_ms, frozenset())
-        self._members = everybody
-        return effects
+    def on_time(self, wall_ms, passed_ms, unreachable):
+        self._members = [one.node for one in self._ring.members if one.node not in unreachable]
+        original(self, wall_ms, passed_ms, frozenset())
 
-    original = reap.Reaper.on_tick
-    patch.setattr(reap.Reaper, "on_tick", on_tick)
-
-
-def grace_period_ignored(patch: Patch) -> None:
-    for module in (reap, forget):
-        patch.setattr(
-            module, "is_collectable", lambda state, limit_ms: is_collectable(state, 1 << 62)
-        )
+    original = reap.Reaper.on_time
+    patch.setattr(reap.Reaper, "on_time", on_time)
 
 
 def unconfirmed_state_reaped(patch: Patch) -> None:
-    class Same(bytes):
-        def __eq__(self, other: object) -> bool:
-            return True
-
-        __hash__ = bytes.__hash__
-
     def patched_reap(self: reap.Reaper, batch: reap.ReapBatch) -> object:
-        with pytest.MonkeyPatch.context() as inside:
-            inside.setattr(reap, "digest", lambda state: Same())
-            return original(self, batch)
+        for row, (partition, key) in enumerate(zip(batch.partitions, batch.keys, strict=True)):
+            if state := self._replica.maps[partition].get(key):
+                batch.digests[row] = reap.digest(state)
+        return original(self, batch)
 
     original = reap.Reaper._reap
     patch.setattr(reap.Reaper, "_reap", patched_reap)
@@ -213,23 +194,21 @@ def operations_never_end(patch: Patch) -> None:
 
 
 def purged_too_soon(patch: Patch) -> None:
-    patch.setattr(
-        reap, "hide_expired", lambda state, now_ms: hide_expired(state, now_ms + 1_000_000)
-    )
+    patch.setattr(reap, "DROP_AFTER_S", -1000)
 
 
 def asked_once(patch: Patch) -> None:
-    def agreed(self: reap.Reaper) -> reap.ReapBatch:
+    def on_confirmed(self: reap.Reaper, *arguments) -> object:
         self._confirming.is_confirmed = True
-        return original(self)
+        return original(self, *arguments)
 
-    original = reap.Reaper._agreed
-    patch.setattr(reap.Reaper, "_agreed", agreed)
+    original = reap.Reaper.on_confirmed
+    patch.setattr(reap.Reaper, "on_confirmed", on_confirmed)
 
 
 def confirmed_before_the_fsync(patch: Patch) -> None:
-    def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
-        (reply,) = original(self, to, message, limit_ms)
+    def confirm(self: replica.Replica, to: object, message: Confirm, *more) -> object:
+        (reply,) = original(self, to, message, *more)
         return [replace(reply, durable=False)]
 
     original = forget.confirm
@@ -304,14 +283,6 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "a tombstone is kept for at least `times.grace_s`",
-        grace_period_ignored,
-        replace(REAPING, grace_s=30.0, ttl_share=0.5),
-        no_fault,
-        ("no_breach",),
-    ),
-    Guard(
-        "joint-removal",
         "the owner that leads a tombstone's removal cancels it if the key changes",
         unconfirmed_state_reaped,
         BUSY,
@@ -362,7 +333,7 @@ GUARDS = (
     ),
     Guard(
         "dated-versions",
-        "an expired value's bytes are kept for `times.purge_s`",
+        "a value is kept until it has expired",
         purged_too_soon,
         replace(THREE, ttl_share=0.9, purge_s=0.05),
         no_fault,

@@ -171,9 +171,9 @@ def same_key_epoch(patch: Patch) -> None:
         original(self, incarnation)
         self.last[0] = 0
 
-    def next_dot(self: dot_allocator.DotAllocator, key: bytes, held: bytes | None) -> object:
+    def next_dot(self: dot_allocator.DotAllocator, key: bytes, *more) -> object:
         self.last[0] = 0
-        return dotted(self, key, held)
+        return dotted(self, key, *more)
 
     original, dotted = dot_allocator.DotAllocator.begin, dot_allocator.DotAllocator.next_dot
     patch.setattr(dot_allocator.DotAllocator, "begin", begin)

@@ -1,0 +1,143 @@
+"""Scans a node's keys for garbage, drops the expired ones, and passes the rest to repair/reap.py.
+
+Two scans run side by side. One looks for dead keys every few seconds, and works as fast as it finds
+any, so that it keeps up with any rate of writes. The other looks for clocks to prune, at a fixed
+low pace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from dynamo_ray.core.messages.effects import Effect, Wake
+from dynamo_ray.core.repair.forget import drop, purge
+from dynamo_ray.core.repair.reap import Reaper
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Times
+from dynamo_ray.core.versions.garbage import Garbage, garbage_in
+
+SCAN_S, CLOCK_SCAN_S, FULL_SCAN_S = 5.0, 30.0, 1.0  # between scans; the last if memory is full
+SCANS_PER_PERIOD = 10  # at least, per `purge_s` and per `grace_s`
+# A unit of cost takes about a microsecond.
+STEP_COST = 2000
+CLOCK_STEP_COST = 1000
+SLICE_COST, DEAD_KEY_COST, DECODE_COST, BYTES_PER_COST = 5, 2, 20, 512
+TABLE_KEYS_PER_COST, DICT_KEY_COST = 16, 2
+TABLE_SLICE, DICT_SLICE = 1000, 100
+MAX_HASTE = 16  # the factor by which the steps of a late scan grow
+
+
+class Sweeper:
+    def __init__(self, replica: Replica, reaper: Reaper, times: Times) -> None:
+        self._replica, self._reaper = replica, reaper
+        self._longest_pause_s = min(times.purge_s, times.grace_s) / SCANS_PER_PERIOD
+        self._dead: Iterator[int] | None = None  # the running scans, which yield their costs
+        self._clocks: Iterator[int] | None = None
+        self._began_ms = self._clocks_began_ms = -(1 << 62)
+        self._is_waking = False
+        self._effects: list[Effect] = []
+        self._useful = 0  # the part of this step's cost that went into garbage
+        self.kept_for_backups = 0
+        """The dead keys that waited for `grace_s` in the last scan."""
+
+    def on_tick(self, now_ms: int, is_full: bool) -> list[Effect]:
+        pause_s = min(FULL_SCAN_S if is_full else SCAN_S, self._longest_pause_s)
+        if self._dead is None and now_ms >= self._began_ms + pause_s * 1000:
+            self._dead, self._began_ms = self._scan_for_dead(), now_ms
+        pause_s = min(CLOCK_SCAN_S, self._longest_pause_s)
+        if self._clocks is None and now_ms >= self._clocks_began_ms + pause_s * 1000:
+            self._clocks, self._clocks_began_ms = self._scan_clocks(), now_ms
+        effects = self._step(now_ms)
+        self._clocks = _advance(self._clocks, CLOCK_STEP_COST)
+        return effects + self._take_effects()
+
+    def on_wake(self, now_ms: int) -> list[Effect]:
+        was_waking, self._is_waking = self._is_waking, False
+        return self._step(now_ms) if was_waking and self._replica.dots.begun else []
+
+    def _step(self, now_ms: int) -> list[Effect]:
+        # A loop that is busy with large batches of writes gives this scan few turns.
+        haste = min(MAX_HASTE, 1 + int((now_ms - self._began_ms) / 2000 / SCAN_S))
+        self._useful = 0
+        self._dead = _advance(self._dead, STEP_COST * haste)
+        if self._dead is not None and 3 * self._useful > STEP_COST * haste and not self._is_waking:
+            self._is_waking = True
+            self._effects.append(Wake(1))
+        return self._take_effects()
+
+    def _take_effects(self) -> list[Effect]:
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _scan_for_dead(self) -> Iterator[int]:
+        kept, reaper = 0, self._reaper
+        for partition, states in enumerate(self._replica.maps):
+            if not _may_have_dead(states):
+                continue
+            leads = reaper.takes_dead(partition)
+            for found, cost in self._slices(states):
+                kept += found.kept
+                useful = DEAD_KEY_COST * (len(found.droppable) + leads * len(found.dead))
+                if leads:
+                    reaper.add_dead(partition, found.dead)
+                if not reaper.is_enabled:  # earlier releases would copy dropped keys back
+                    found.expired.extend(found.droppable)
+                elif found.droppable:
+                    retried_ms = reaper.retried_ms
+                    self._effects += drop(self._replica, partition, found.droppable, retried_ms)
+                self._useful += useful
+                yield cost + useful
+                yield from self._purge(partition, found.expired)
+        self.kept_for_backups = kept
+
+    def _scan_clocks(self) -> Iterator[int]:
+        for partition, states in enumerate(self._replica.maps):
+            leads = bool(states) and self._reaper.takes_clocks(partition)
+            for found, cost in self._slices(states) if states else ():
+                yield cost
+                if not _may_have_dead(states):  # but a live key may have an expired sibling
+                    yield from self._purge(partition, found.expired)
+                for key in found.long_clocks if leads else ():
+                    self._reaper.add_clock(partition, key)
+                    yield DECODE_COST + len(states.get(key, b"")) // BYTES_PER_COST
+
+    def _purge(self, partition: int, keys: Sequence[bytes]) -> Iterator[int]:
+        states, batch, cost = self._replica.maps[partition], [], 0
+        for number, key in enumerate(keys, 1):
+            batch.append(key)
+            cost += DECODE_COST + len(states.get(key, b"")) // BYTES_PER_COST
+            if cost >= STEP_COST or number == len(keys):
+                expired_ms = self._reaper.due.expired_ms
+                self._effects += purge(self._replica, partition, batch, expired_ms)
+                self._useful += cost
+                yield cost
+                batch, cost = [], 0
+
+    def _slices(self, states: Any) -> Iterator[tuple[Garbage, int]]:
+        """Yield the garbage in each slice of a partition, with the cost of finding it."""
+        if isinstance(states, dict):
+            keys = list(states)
+            for at in range(0, len(keys), DICT_SLICE):
+                some = keys[at : at + DICT_SLICE]
+                found = garbage_in(states, some, self._reaper.due)
+                yield found, SLICE_COST + DICT_KEY_COST * len(some)
+            return
+        end = -1
+        while end:
+            end, *columns = states.garbage(end, TABLE_SLICE, *self._reaper.due)
+            seen = min(TABLE_SLICE, len(states))
+            yield Garbage(*columns), SLICE_COST + seen // TABLE_KEYS_PER_COST
+
+
+def _may_have_dead(states: Any) -> bool:
+    return bool(states if isinstance(states, dict) else states.tombstones or states.expiring)
+
+
+def _advance(scan: Iterator[int] | None, budget: int) -> Iterator[int] | None:
+    """Run a scan until it has used `budget`. Return it, or None once it has ended."""
+    for cost in scan or ():
+        budget -= cost
+        if budget <= 0:
+            return scan
+    return None

@@ -1,0 +1,105 @@
+"""Keeps a node's record of the backups (core/repair/backed_up.py) complete, and on its disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.messages.repair import Copied
+from dynamo_ray.core.repair.backed_up import NO_BACKUP, UNKNOWN
+from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
+from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.storage.backed_up import load_backed_up
+
+SAVE_EVERY_S = 1.0
+LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1
+
+
+class BackupDriver:
+    def __init__(self, member: Member, log: LogDriver) -> None:
+        self._member, self._storage = member, log.storage
+        self._record, self._dots = log.node.reaper.backed_up, log.node.replica.dots
+        self._saved = load_backed_up(self._storage.disk)
+        self._record.merge(self._saved[1])
+        earlier = self._storage.store.earlier_incarnation
+        # Whether an earlier release may have served a backup that is not in the record.
+        self._has_gap = earlier != self._saved[0]
+        if not earlier and not self._storage.store.doubted:  # a node of a new cluster
+            self._record.last_ms = max(self._record.last_ms, NO_BACKUP)
+        self._unaware: set[bytes] = set()  # the nodes that have no record either
+        self._saving = asyncio.Lock()
+        self._next_s = 0.0
+
+    def report(self) -> dict[str, Any]:
+        return {"backups": self._record.encode().hex()}
+
+    def on_report(self, node: bytes, report: dict[str, Any]) -> None:
+        self._record.merge(bytes.fromhex(report.get("backups", "")))
+        if self._record.last_ms == UNKNOWN:
+            self._unaware.add(node)
+
+    def on_tick(self, now_s: float, is_mixed: bool) -> None:
+        """Update and save the record. `is_mixed` says that some node runs an earlier release."""
+        is_lost = self._record.last_ms == UNKNOWN and all(
+            one.node in self._unaware or one.node == self._member.me
+            for one in self._member.ring.members
+        )
+        if is_mixed or is_lost or self._has_gap:
+            self._assume_backup()
+            self._has_gap = is_mixed or not self._dots.begun or not self._member.time.offset_s
+        if now_s >= self._next_s and not self._has_gap_on_disk():
+            self._next_s = now_s + SAVE_EVERY_S
+            if self._dots.begun and self._content() != self._saved and not self._saving.locked():
+                self._member.spawn(self._save())
+
+    def send_page(self, connection: Any, call: int, fields: Sequence[Any]) -> None:
+        """Send a page of states to a backup, once the record on disk covers them."""
+        if self._record.last_ms == UNKNOWN:
+            self._assume_backup()
+        self._record.on_page(Copied(*fields).states, self._member.time.wall_ms())
+        self._member.spawn(self._save_and_send(connection, call, fields))
+
+    async def _save_and_send(self, connection: Any, call: int, fields: Sequence[Any]) -> None:
+        # A full disk must not prevent a backup. The other nodes learn the record all the same.
+        await self._save()
+        reply_to(connection, call, Copied.KIND, fields)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if (content := self._content()) != self._saved and not self._has_gap_on_disk():
+                if await asyncio.to_thread(self._storage.persist_backed_up, *content):
+                    self._saved = content
+
+    def _has_gap_on_disk(self) -> bool:
+        """Return whether saving is useless, because a restart will assume a backup anyway."""
+        return self._has_gap and self._saved[0] != self._storage.store.identity.incarnation
+
+    def _content(self) -> tuple[bytes, bytes]:
+        incarnation = self._storage.store.identity.incarnation
+        return b"" if self._has_gap else incarnation, self._record.encode()
+
+    def _assume_backup(self) -> None:
+        """Record a backup of everything that this node or an earlier process has written so far."""
+        writers = []
+        for node, one in self._member.view.nodes().items():
+            is_old = published_level(one) < Level.EARLY_REMOVAL
+            writers.append(writer_id(node, one.incarnation, LAST_KEY_EPOCH if is_old else 0))
+        if prefix := self._dots.prefix:
+            writers.append(writer_id(prefix[:NODE_BYTES], prefix[NODE_BYTES:], self._dots.last[0]))
+        self._record.add(writers, self._member.time.wall_ms())
+
+
+class BackupConnection:
+    """Stands for the connection of a backup, so that its pages pass through a BackupDriver."""
+
+    def __init__(self, connection: Any, driver: BackupDriver) -> None:
+        self._connection, self._driver = connection, driver
+
+    def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
+        if kind == Copied.KIND:
+            self._driver.send_page(self._connection, call, fields)
+        else:
+            self._connection.reply(call, kind, fields)

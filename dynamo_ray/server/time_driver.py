@@ -1,0 +1,110 @@
+"""Reads the nodes' clocks, from which core/membership/cluster_time.py derives the time."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from dynamo_ray.core.membership.cluster_time import ClusterTime, Reading
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_CLOCK, STATUSED
+from dynamo_ray.core.settings import Times
+from dynamo_ray.process import runtime
+from dynamo_ray.wire.peers import Peer
+
+EVERY_S = 1.0  # one node is asked this often, whatever the cluster's size
+TIMEOUT_S = 5.0
+
+
+class TimeDriver:
+    """A member's source of the cluster's time."""
+
+    def __init__(self, me: bytes, times: Times, peers: Mapping[bytes, Peer]) -> None:
+        self.machine = ClusterTime(me, times.purge_s)
+        self.on_report: Callable[[bytes, dict[str, Any]], None] = lambda node, report: None
+        """Called with each node's answer, which may hold more than its clock."""
+        self._peers = peers
+        self._followed: tuple[object, object] = None, None
+        self._turns: deque[bytes] = deque()  # the nodes whose release can answer
+        self._next_s = 0.0
+
+    def wall_ms(self) -> int:
+        """Return the time by which versions are dated and expire."""
+        return self.machine.wall_ms(runtime.wall_ms(), runtime.monotonic())
+
+    @property
+    def offset_s(self) -> float:
+        """The cluster's time minus the monotonic time, for the C code, or 0 if it is unknown."""
+        return self.machine.offset or 0.0
+
+    @property
+    def error_s(self) -> float:
+        """How far this machine's clock is ahead of the cluster's time."""
+        system_ms = runtime.wall_ms()
+        return round((system_ms - self.machine.wall_ms(system_ms, runtime.monotonic())) / 1000, 1)
+
+    def report(self) -> dict[str, Any]:
+        """Return the answer to a member that asks for this one's clock."""
+        settled = self.machine.settled
+        settled_s = None if settled is None else runtime.monotonic() + settled
+        return {"clock_s": runtime.wall_s(), "settled_s": settled_s}
+
+    def on_placement(self, placement: Placement) -> None:
+        view, members = placement.view, placement.ring.members
+        if self._followed[0] is view.records and self._followed[1] == members:
+            return
+        self._followed, records = (view.records, members), view.nodes()
+        nodes = [member.node for member in members]
+        self.machine.on_nodes({n: records[n].host if n in records else n for n in nodes})
+        self._update()
+        known = set(self._turns)
+        levels = {node: published_level(records[node]) for node in self._peers if node in records}
+        self._turns = deque(node for node, one in levels.items() if one >= Level.EARLY_REMOVAL)
+        for node in self._turns:
+            if node not in known:
+                self.ask(node)
+
+    def on_tick(self, now_s: float) -> None:
+        if self.machine.has_jumped(_own_offset()):
+            self._update()
+            for node in self._turns:
+                self.ask(node)
+        elif now_s >= self._next_s:
+            self._next_s = now_s + EVERY_S
+            self._update()
+            if self._turns:
+                self._turns.rotate()
+                self.ask(self._turns[0])
+
+    def ask(self, node: bytes) -> None:
+        peer = self._peers.get(node)
+        if peer is None or not peer.connected or node not in self._turns:
+            self.machine.on_lost(node)
+            return
+        on_reply = partial(self._on_reply, node, runtime.monotonic())
+        on_lost = self.machine.on_lost
+        peer.call(STATUS, (STATUS_CLOCK,), on_reply, lambda _: on_lost(node), timeout_s=TIMEOUT_S)
+
+    def _on_reply(self, node: bytes, sent_s: float, kind: int, fields: list[Any]) -> None:
+        report = json.loads(fields[0]) if kind == STATUSED else {}
+        if "clock_s" not in report:  # the node has returned to an earlier release
+            self.machine.on_lost(node)
+            return
+        now_s, clock_s, settled_s = runtime.monotonic(), report["clock_s"], report["settled_s"]
+        settled = None if settled_s is None else Reading(settled_s - now_s, settled_s - sent_s)
+        self.machine.on_reading(node, Reading(clock_s - now_s, clock_s - sent_s), settled)
+        if not self.machine.has_jumped(_own_offset()):  # else the next tick asks all nodes again
+            self._update()
+        self.on_report(node, report)
+
+    def _update(self) -> None:
+        self.machine.update(runtime.monotonic(), _own_offset())
+
+
+def _own_offset() -> float:
+    # In this order, a pause between the two calls can only delay removals.
+    return runtime.wall_s() - runtime.monotonic()
