@@ -65,12 +65,12 @@ class Times:
     """The time-outs and intervals of a cluster, in seconds.
 
     - `timeout_max_s`: the longest time-out that a caller may request.
-    - `purge_s`: how long the bytes of a value are kept after it has expired.
-    - `grace_s`: how long tombstones and expired versions are kept.
+    - `purge_s`: how long a jump of most clocks must last before values are removed by it.
+    - `grace_s`: how long a tombstone is kept if a backup may contain its key.
     - `repair_s`: the interval between anti-entropy comparisons of each pair of owners.
     - `snapshot_s`: the interval between a node's snapshots, if its data has changed.
 
-    For `purge_s` and `grace_s`, see the rules dated-versions and joint-removal in
+    For `purge_s` and `grace_s`, see the rules majority-time and backup-grace in
     docs/internals/invariants.md.
     """
 

@@ -22,7 +22,7 @@ from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import SECOND
-from dynamo_ray.sim.virtual.world import BOOTED_S, KilledError, Process, World
+from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
 
 RESTART_S = 0.2
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
@@ -143,6 +143,10 @@ class Host:
     @property
     def now_us(self) -> int:
         return self.cluster.now_us
+
+    @property
+    def wall_ms(self) -> int:
+        return int((EPOCH_S + self.world.now + self.skew_s) * 1000)
 
     def set_clock(self, error_s: float) -> None:
         """Make the system clock wrong by `error_s`, beyond its usual skew."""

@@ -25,10 +25,10 @@ from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
-from dynamo_ray.server.coordinator import effects, server
-from dynamo_ray.server.coordinator import fast_path as coordinator_fast_path
+from dynamo_ray.server.coordinator import server
 from dynamo_ray.server.coordinator.embedded import LocalConnection
 from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
@@ -326,8 +326,7 @@ def counted(cluster: Cluster) -> dict[str, Any]:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(runtime, "monotonic", clock.monotonic)
-    for shell in (server, coordinator_fast_path, effects):
-        monkeypatch.setattr(shell, "wall_ms", lambda: clock.wall_ms)
+    monkeypatch.setattr(TimeDriver, "wall_ms", lambda self: clock.wall_ms)
     return clock
 
 

@@ -540,11 +540,11 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
     one, few = array("Q", [0]), (b"",)
     rest = (set(), new_map(), new_map(), frozenset(), frozenset())
     with pytest.raises(ValueError, match="one epoch per partition"):
-        node.begin(b"", one, *rest, few, {}, 0, 0, 0, 0)
+        node.begin(b"", one, *rest, few, {}, 0, 0, 0, 0, True, 0, {})
     with pytest.raises(ValueError, match="one epoch per partition"):
-        node.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0)
+        node.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0, True, 0, {})
     with pytest.raises(ValueError, match="64 bits"):
-        node.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0)
+        node.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0, True, 0, {})
 
 
 @compiled

@@ -64,6 +64,7 @@ from dynamo_ray.wire.errors import Failure, PortInUseError
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
+COMPARE_CLOCK_S = 5.0
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 UNSENT = Refused(Code.NOT_READY, "the node is not connected; try another node")
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
@@ -329,7 +330,7 @@ class NodeServer(Member):
     def _prepare_removals(self, unreachable: frozenset[bytes]) -> None:
         now_s, reaper = runtime.monotonic(), self.node.reaper
         # A node that cannot compare its clock goes by that clock after a while, to stay available.
-        self._time_due_s = self._time_due_s or now_s + self.settings.times.timeout_s
+        self._time_due_s = self._time_due_s or now_s + COMPARE_CLOCK_S
         is_mixed = self._features.is_mixed
         self.node.replica.knows_time |= is_mixed or now_s >= self._time_due_s
         self._backups.on_tick(now_s, is_mixed)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.self_contained import last_expiry_ms
 from dynamo_ray.core.versions.version import State, Version, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
 
@@ -198,6 +199,7 @@ class History:
                 "retry", at, f"{node} minted write {write.number} again after logging it"
             )
         self._check_replaced(minted, seen)
+        self._check_self_contained(minted)
         return minted
 
     def on_logged(
@@ -342,6 +344,17 @@ class History:
         if copies < write.w and not is_reaped:
             text = f"write {write.number} was acknowledged with {copies} copies, but W={write.w}"
             self.violation("quorum", at, text)
+
+    def _check_self_contained(self, minted: MintEvent) -> None:
+        """Check that a self-contained state outlives all that it covers (rule expired-alone)."""
+        if not (last_ms := last_expiry_ms(minted.after)):
+            return
+        gone = [_clock(one.before) for one in self.reaped.get(minted.key, ())]
+        for (key, dot), version in self.logged.items():
+            is_covered = key == minted.key and _clock(minted.after).covers(dot)
+            if is_covered and not is_expired(version, last_ms) and not _covers_any(gone, [dot]):
+                text = f"write {minted.write} needs no tombstone, but expires before {dot}"
+                self.violation("reap", minted.at, text)
 
     def _check_replaced(self, minted: MintEvent, seen: State) -> None:
         """Check that a put replaced exactly the versions that its context demands (rule put-modes).

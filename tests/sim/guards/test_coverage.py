@@ -7,6 +7,7 @@ import pytest
 from dynamo_ray.sim.run import run_seed
 from tests.sim.guards import (
     test_durability,
+    test_early_removal,
     test_garbage_collection,
     test_membership,
     test_repair,
@@ -15,6 +16,7 @@ from tests.sim.guards import (
 from tests.support.guards import Guard
 
 SUBJECTS = (test_durability, test_versions, test_repair, test_garbage_collection, test_membership)
+SUBJECTS += (test_early_removal,)
 GUARDS = tuple(guard for subject in SUBJECTS for guard in subject.GUARDS)
 
 
@@ -34,6 +36,9 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
         "level-triggered",
         "joint-removal",
         "dated-versions",
+        "majority-time",
+        "expired-alone",
+        "backup-grace",
         "bounded-clocks",
         "single-writer",
         "same-ring",

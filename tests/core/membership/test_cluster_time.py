@@ -1,0 +1,102 @@
+"""Tests of the cluster's time, which one wrong clock cannot move (rule majority-time)."""
+
+import pytest
+
+from dynamo_ray.core.membership.cluster_time import ClusterTime, Reading
+
+TRUE, HOUR = 1_000_000, 3600
+ERRORS = pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR])
+
+
+def member(machines="abc", own=0):
+    """Return the estimate of node 0. `machines` has a letter for the machine of each node."""
+    time = ClusterTime(0, HOUR)
+    time.on_nodes(dict(enumerate(machines)))
+    time.update(0, TRUE + own)
+    return time
+
+
+def errors_after(time, own, *others, now=0):
+    """Read clocks with these errors. Return the errors of the times for reads and for removals."""
+    for node, error in enumerate(others, 1):
+        if error is None:
+            time.on_lost(node)
+        else:
+            time.on_reading(node, Reading(TRUE + error, TRUE + error), None)
+    time.update(now, TRUE + own)
+    times_ms = time.wall_ms((now + TRUE + own) * 1000, now), time.passed_ms(now)
+    return tuple(one / 1000 - now - TRUE for one in times_ms)
+
+
+@ERRORS
+@pytest.mark.parametrize("wrong", range(3))
+def test_one_wrong_clock_is_outvoted_however_long_it_lasts(error, wrong):
+    time, errors = member(), [error * (node == wrong) for node in range(3)]
+    for hour in range(5):
+        assert errors_after(time, *errors, now=hour * HOUR) == (0, 0)
+
+
+@ERRORS
+def test_jump_of_the_own_clock_has_no_effect_even_before_the_next_update(error):
+    time = member()
+    errors_after(time, 0, 0, 0)
+    assert time.wall_ms((TRUE + error) * 1000, 0) == TRUE * 1000
+    assert time.wall_ms(TRUE * 1000 + 7, 0) == TRUE * 1000 + 7, "a right clock is used as it is"
+
+
+@ERRORS
+def test_wrong_clock_moves_nothing_forward_while_the_third_node_is_down(error):
+    time = member()
+    errors_after(time, 0, 0, 0)
+    for hour in range(3):
+        assert errors_after(time, error, 0, None, now=hour * HOUR) == (0, min(0, error))
+
+
+@ERRORS
+def test_member_that_starts_with_a_wrong_clock_takes_the_time_of_a_running_node(error):
+    time, right = member(own=error), Reading(TRUE, TRUE)
+    time.on_reading(1, right, right)
+    assert errors_after(time, error) == (0, min(0, error))
+
+
+@ERRORS
+def test_two_starting_nodes_that_disagree_settle_only_with_the_third(error):
+    time = member(own=error)
+    assert errors_after(time, error, 0) == (max(0, error), min(0, error))
+    assert errors_after(time, error, 0, 0) == (0, 0)
+
+
+def test_nodes_on_one_machine_count_as_one_clock():
+    time = member("aaabc")
+    errors_after(time, 0, 0, 0, 0, 0)
+    assert errors_after(time, HOUR, HOUR, HOUR, 0, 0) == (0, 0)
+
+
+@ERRORS
+def test_jump_of_all_clocks_shortens_no_lifetime_until_it_has_lasted(error):
+    time, cautious = member("aaa"), (max(0, error), min(0, error))
+    errors_after(time, 0, 0, 0)
+    assert errors_after(time, error, error, error) == cautious
+    assert errors_after(time, 0, 0, 0, now=5) == (0, 0)
+    assert errors_after(time, error, error, error, now=HOUR) == cautious
+    assert errors_after(time, error, error, error, now=2 * HOUR - 1) == cautious
+    assert errors_after(time, error, error, error, now=2 * HOUR) == (error, error)
+
+
+def test_removals_keep_up_on_a_machine_that_is_suspended_every_ten_minutes():
+    time = member("a")
+    for turn in range(1000):
+        _, removals = errors_after(time, turn * 60, now=turn * 600)
+        assert turn - 14 <= removals / 60 <= turn
+
+
+def test_slow_replies_do_not_move_the_time():
+    time = member()
+    errors_after(time, 0, 0, 0)
+    for node in 1, 2:
+        time.on_reading(node, Reading(TRUE - 0.1, TRUE + 4), None)
+    assert errors_after(time, 0) == (0, pytest.approx(-0.1))
+
+
+def test_nothing_is_removed_before_most_clocks_are_known():
+    assert member().passed_ms(HOUR) == 0
