@@ -46,7 +46,6 @@ class Reader:
         self, config: ClusterConfig, nodes: NodeConnections, is_backup: bool = False
     ) -> None:
         self.config = config
-        # Nodes take a request without a prefix for a backup's, and keep tombstones for it.
         self._is_backup = is_backup
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
         self._nodes = nodes
@@ -119,7 +118,7 @@ class Reader:
                 pages = await asyncio.gather(
                     *(
                         self._page_within(partition, ask, prefix)
-                        if prefix or (kind == Copy.KIND and not self._is_backup)
+                        if prefix
                         else self._page(kind, partition, ask)
                         for ask in asks
                     )
@@ -162,6 +161,9 @@ class Reader:
     async def _page(
         self, kind: int, partition: int, ask: RequestPage
     ) -> Page | EpochMismatch | Unsupported | None:
+        # Nodes take a request without a prefix for a backup's, and keep tombstones for it.
+        if kind == Copy.KIND and not self._is_backup and ask.node not in self._old:
+            return await self._page_within(partition, ask, b"")
         epoch = () if ask.epoch is None else (ask.epoch,)
         answer = message_in(await self._nodes.ask(ask.node, kind, (partition, ask.after, *epoch)))
         if kind == LIST and isinstance(answer, Refused) and answer.code in UNSUPPORTED:

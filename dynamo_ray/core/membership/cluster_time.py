@@ -101,12 +101,14 @@ class ClusterTime:
         lows = sorted((one.low, node) for node, one in self._readings.items())
         highs = sorted((one.high, node) for node, one in self._readings.items())
         bounds = Reading(self._majority(reversed(lows)), self._majority(highs))
-        self._passed = bounds.low
         if self.settled is not None and self._current is not None:
-            self._current = bounds.nearest(self._current)
+            self._current, self._passed = bounds.nearest(self._current), bounds.low
             return
         # If the clocks are split evenly, the later time is safer: it shortens no new lifetime.
         self._current = self._majority(lows)
+        if 2 * len(self._readings) <= len(self._machines):
+            return  # another node on this machine may know that its clock has jumped
+        self._passed = bounds.low
         if self._current <= self._majority(reversed(highs)) + TOLERANCE_S:
             if abs(bounds.nearest(self._own) - self._own) <= TOLERANCE_S:
                 self._current = bounds.nearest(self._own)

@@ -33,7 +33,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
 from dynamo_ray.core.versions.pruning import digest_of_writers
-from dynamo_ray.core.versions.version import decode, digest
+from dynamo_ray.core.versions.version import SIMPLE_HEAD, SIMPLE_WRITER, decode, digest
 
 # After a key's expiry, nodes stop copying it, and a little later they drop it. The first wait
 # covers differences between the members' times. The second keeps a node from getting the key back.
@@ -281,4 +281,10 @@ class Reaper:
             rows = zip(states, batch.prunings, strict=True)
             batch.keep([x is not None and pruning_of(decode(x), due) == was for x, was in rows])
         else:
-            batch.keep([x is not None and fate_of(x, due) is Fate.DEAD for x in states])
+            batch.keep([x is not None and _is_still_due(x, due) for x in states])
+
+
+def _is_still_due(state: bytes, due: Due) -> bool:
+    if state.startswith(SIMPLE_HEAD) and not due.may_be_backed_up(state[SIMPLE_WRITER]):
+        return True  # most keys, which need no decoding
+    return fate_of(state, due) is Fate.DEAD

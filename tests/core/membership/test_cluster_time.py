@@ -83,6 +83,13 @@ def test_jump_of_all_clocks_shortens_no_lifetime_until_it_has_lasted(error):
     assert errors_after(time, error, error, error, now=2 * HOUR) == (error, error)
 
 
+def test_node_that_restarts_after_a_jump_of_its_machine_learns_of_it_from_the_others():
+    time = member("aaa", own=HOUR)
+    assert time.passed_ms(0) == 0
+    time.on_reading(1, Reading(TRUE + HOUR, TRUE + HOUR), Reading(TRUE, TRUE))
+    assert errors_after(time, HOUR) == (HOUR, 0)
+
+
 def test_removals_keep_up_on_a_machine_that_is_suspended_every_ten_minutes():
     time = member("a")
     for turn in range(1000):

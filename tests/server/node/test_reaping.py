@@ -85,7 +85,7 @@ def test_expired_values_are_purged_but_tombstones_are_kept_while_a_node_is_down(
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect()
-            await client.put_many(dict.fromkeys(KEYS, b"x"))
+            await client.put_many(dict.fromkeys([*KEYS, "expiring"], b"x"), w=3)
             await cluster.kill_node("n5")
             await client.delete_many(KEYS)
             await client.put("expiring", b"x" * 100, ttl_s=0.1)
