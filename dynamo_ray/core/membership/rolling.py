@@ -139,6 +139,8 @@ def _reasons(name: str, status: Mapping[str, Any], down: Collection[str]) -> Ite
         yield f"{name} cannot reach {', '.join(unreachable)}"
     if status.get("lacks"):
         yield f"{name} does not have enough free {status['lacks']} for new data"
+    if status.get("checks_disk"):
+        yield f"{name} is still checking whether its disk is an old copy"
     if status.get("doubted"):
         yield f"{name} has {status['doubted']} doubted partitions that are not rebuilt yet"
     if partitions := status.get("exact", {}).get("without_votes"):

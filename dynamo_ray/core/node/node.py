@@ -134,6 +134,8 @@ class Node:
         self._appended = 0
         self.synced = 0
         """The log position up to which an fsync has been reported."""
+        self.own_confirms = 0
+        """The number of this node's answers to its own `Confirm`s that call for a bookmark."""
         self._unlogged = LogBacklog()
         self._ring = ring
         self._is_removed = False
@@ -550,6 +552,8 @@ class Node:
     ) -> None:
         if isinstance(to, LocalCaller):
             assert not isinstance(message, Frames | AllRefused)
+            if isinstance(to.request, Confirm) and to.request.writers:
+                self.own_confirms += 1
             out += self.on_peer(self.replica.node, to.request, message)
         else:
             out.append(SendReply(to, message))

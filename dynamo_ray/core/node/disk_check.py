@@ -1,0 +1,254 @@
+"""Decides whether a node's disk is an old copy, and what the node must then give up.
+
+Nodes keep two bookmarks (disk_history.py) of each other:
+
+    seen      the latest one. A disk behind it may lack writes and votes, so the node rebuilds its
+              partitions and recovers its votes, as after a lost disk.
+    required  the one on which the removal of tombstones relies. A disk behind it may hold values
+              whose tombstones are gone. A rebuild only merges, so the node first sets them aside.
+
+A partition is set aside only on the word of one of its owners, and a node can know a bookmark
+beyond another's disk only if its own disk is the newer one. So if all disks are old, each
+partition's newest copy stays. See the rule current-disks in docs/internals/invariants.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.node.disk_history import Bookmark, DiskHistory
+
+# A node that only coordinators reach serves after this long, so that a sole survivor is of use.
+ALONE_MS = 10_000
+SLOTS_PER_LIFETIME = 4
+
+
+class Verdict(NamedTuple):
+    """What a node must do at its next start, before it loads its data."""
+
+    is_old: bool  # False if the disk is merely damaged
+    set_aside: frozenset[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Bookmarks:
+    """The durable state of a node's check."""
+
+    history: DiskHistory
+    seen: Mapping[bytes, Bookmark] = field(default_factory=dict)
+    required: Mapping[bytes, Bookmark] = field(default_factory=dict)
+    filled: frozenset[int] = frozenset()
+    """The owned partitions that were once complete on this disk, even if they are doubted now."""
+    verdict: Verdict | None = None
+
+
+class Report(NamedTuple):
+    """What one node tells another."""
+
+    node: bytes
+    own: Bookmark | None
+    seen: Bookmark | None  # the receiver's
+    required: Mapping[bytes, Bookmark]
+    vouched: frozenset[int]  # the partitions in which the sender's copy can replace an older one
+
+
+class DiskCheck:
+    """The check of one node. `state` includes the current run, which began at `position`.
+
+    The caller saves `state` whenever it differs from `saved`, and then sets `saved`. Once a verdict
+    is saved, it restarts the node.
+    """
+
+    def __init__(
+        self, me: bytes, state: Bookmarks, position: int, ring: Ring, is_blank: bool
+    ) -> None:
+        self.state = state
+        self.saved: Bookmarks | None = None
+        self.is_suspect = False
+        """Whether some bookmark is beyond this disk."""
+        self._me, self._position = me, position
+        self._reached_ms: int | None = None
+        self._every = frozenset(range(ring.partitions))
+        self._has_waited = is_blank
+        self._reports: dict[bytes, Report] = {}
+        self._earlier_releases: set[bytes] = set()
+        self._to_adopt: dict[bytes, Bookmark] = {}
+        self._passed_run = 0  # the run that has passed the check against all nodes
+        self._ring = ring
+        self._others: frozenset[bytes] = frozenset()
+        self._gone: frozenset[bytes] = frozenset()
+        self._judge(None, state.required.get(me))
+
+    @property
+    def may_serve(self) -> bool:
+        return self._has_waited and not self.is_suspect
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether all nodes have answered, and none has a bookmark beyond this disk."""
+        return bool(self._passed_run) and not self.is_suspect
+
+    @property
+    def unheard(self) -> frozenset[bytes]:
+        """The nodes that may hold a bookmark which this disk has not been compared with."""
+        if self._passed_run:
+            return frozenset()
+        return self._others - self._reports.keys() - self._earlier_releases
+
+    def on_members(self, ring: Ring, nodes: Iterable[bytes], removed: Iterable[bytes]) -> None:
+        self._ring, state, gone = ring, self.state, frozenset(removed)
+        self._gone = gone
+        self._others = frozenset((*nodes, *(one.node for one in ring.members))) - gone - {self._me}
+        self._reports = {node: one for node, one in self._reports.items() if node not in gone}
+        seen, required = (
+            {node: one for node, one in known.items() if node not in gone}
+            for known in (state.seen, state.required)
+        )
+        self.state = replace(state, seen=seen, required=required)
+
+    def bookmark(self, data: int, votes: int) -> Bookmark | None:
+        """Return this node's bookmark for these fsynced positions, if it may give one out."""
+        if self.saved is None or not self.may_serve:
+            return None
+        history = self.saved.history
+        return Bookmark(self._me, history.last_run, data, votes, history.disk)
+
+    def report_for(self, node: bytes, own: Bookmark | None) -> Report:
+        # A new bookmark overwrites the receiver's evidence, so that must have been examined first.
+        state, own = self.state, own if node in self._reports else None
+        return Report(self._me, own, state.seen.get(node), state.required, self._vouched())
+
+    def on_report(self, report: Report) -> None:
+        if report.node in self._gone:
+            return
+        self._reports[report.node] = report
+        if report.own is not None:
+            self.state = replace(self.state, seen={**self.state.seen, report.node: report.own})
+        self._to_adopt = latest_of(self._to_adopt, report.required.values())
+        self._judge(report.seen, report.required.get(self._me))
+
+    def on_reached(self, now_ms: int) -> None:
+        """Record that a member has connected, which shows that the node's network works."""
+        if self._reached_ms is None:
+            self._reached_ms = now_ms
+
+    def on_earlier_release(self, node: bytes) -> None:
+        """Record that `node` is reachable, but runs a release without bookmarks."""
+        self._earlier_releases.add(node)
+
+    def require(self, bookmarks: Iterable[Bookmark]) -> None:
+        """Record that tombstones may be removed because the nodes have reached `bookmarks`."""
+        current = (one for one in bookmarks if one.node not in self._gone)
+        if (required := latest_of(self.state.required, current)) != self.state.required:
+            self.state = replace(self.state, required=required)
+
+    def on_partitions(self, owned: frozenset[int], doubted: frozenset[int]) -> None:
+        """Record which partitions the node owns, and which of them may be incomplete."""
+        if not self.may_serve:
+            return
+        if (filled := owned - (doubted - self.state.filled)) != self.state.filled:
+            self.state = replace(self.state, filled=filled)
+        # With another node's bookmarks, this one claims to be as new. So it must have caught up.
+        if self._to_adopt and owned.isdisjoint(doubted):
+            self.require(self._to_adopt.values())
+            self._to_adopt = {}
+
+    def decide(self, now_ms: int, down: frozenset[bytes], held: Iterable[int], random: int) -> None:
+        """Draw the conclusions from the reports. `held` are the partitions that have keys here."""
+        if self.state.verdict is not None:
+            return
+        is_late = self._reached_ms is not None and now_ms - self._reached_ms >= ALONE_MS
+        if not is_late and not self.unheard <= down:
+            return
+        if self.is_suspect:
+            self._conclude(frozenset(held), random)
+        self._has_waited = self._has_waited or is_late or self._has_witness()
+        if not self._passed_run and not self.is_suspect and self._others <= self._reports.keys():
+            history = self._above_reports(random).checked(self._position)
+            self.state = replace(self.state, history=replace(history, is_new=False))
+            self._passed_run = history.last_run
+
+    def _has_witness(self) -> bool:
+        if not self.unheard or self._earlier_releases or self._ring.copies == 1:
+            return True
+        return any(report.seen is not None for report in self._reports.values())
+
+    def _judge(self, seen: Bookmark | None, required: Bookmark | None) -> None:
+        history = self.state.history
+        is_behind = any(history.is_behind(one) for one in (seen, required) if one is not None)
+        if is_behind or history.lacking(required, self._every):
+            self.is_suspect = True
+
+    def _vouched(self) -> frozenset[int]:
+        # A disk that is behind its own file of bookmarks is not as new as that file suggests.
+        state = self.state
+        return state.filled - state.history.lacking(state.required.get(self._me), self._every)
+
+    def _about_me(self) -> list[Bookmark]:
+        found = [self.state.required.get(self._me)]
+        for report in self._reports.values():
+            found += report.seen, report.required.get(self._me)
+        return [one for one in found if one is not None]
+
+    def _above_reports(self, random: int) -> DiskHistory:
+        # A lost run has the greater number if the clock was set back since.
+        history = self.state.history
+        highest = max((one.run for one in self._about_me()), default=0)
+        return history.with_run(0, random, highest) if highest > history.last_run else history
+
+    def _conclude(self, held: frozenset[int], random: int) -> None:
+        history = self.state.history
+        lacking = history.lacking(self.state.required.get(self._me), self._every)
+        set_aside = frozenset[int]()
+        for report in self._reports.values():
+            stale = history.lacking(report.required.get(self._me), self._every)
+            lacking |= stale
+            set_aside |= self._replaceable(stale & held, report)
+        unheard = self.unheard
+        if any(unheard.intersection(self._ring.owners(p)) for p in (lacking & held) - set_aside):
+            return  # an owner that is down may have removed tombstones that this copy lacks
+        is_old = any(map(history.is_behind, self._about_me()))
+        history = self._above_reports(random)
+        if lacking:
+            history, self._position = history.checked(0), 0
+        else:
+            history = replace(history, doubted_before=history.last_run)
+        verdict = Verdict(is_old, set_aside) if is_old or set_aside else None
+        filled = self._vouched() - set_aside
+        self.state = replace(self.state, history=history, filled=filled, verdict=verdict)
+        self.is_suspect = verdict is not None
+
+    def _replaceable(self, stale: frozenset[int], report: Report) -> frozenset[int]:
+        return frozenset(p for p in stale & report.vouched if report.node in self._ring.owners(p))
+
+
+class ConfirmedBookmarks:
+    """Holds back the bookmarks from answers to `Confirm` for half to 3/4 of a message lifetime.
+
+    They are due in time for a batch's second `Confirm`, which waits for a whole lifetime. The delay
+    makes the nodes save them rarely, and lets disk snapshots that are seconds apart keep all data.
+    """
+
+    def __init__(self, lifetime_ms: int) -> None:
+        self._slot_ms = max(1, lifetime_ms // SLOTS_PER_LIFETIME)
+        self._slots: dict[int, dict[bytes, Bookmark]] = {}
+
+    def add(self, bookmark: Bookmark, now_ms: int) -> None:
+        slot = self._slots.setdefault(now_ms // self._slot_ms, {})
+        slot[bookmark.node] = max(bookmark, slot.get(bookmark.node, bookmark))
+
+    def take_due(self, now_ms: int) -> list[Bookmark]:
+        last = now_ms // self._slot_ms - (SLOTS_PER_LIFETIME - 1)
+        due = [number for number in self._slots if number <= last]
+        return [one for number in due for one in self._slots.pop(number).values()]
+
+
+def latest_of(known: Mapping[bytes, Bookmark], more: Iterable[Bookmark]) -> dict[bytes, Bookmark]:
+    """Return each node's latest bookmark among `known` and `more`."""
+    latest = dict(known)
+    for one in more:
+        latest[one.node] = max(one, latest.get(one.node, one))
+    return latest

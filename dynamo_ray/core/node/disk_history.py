@@ -1,0 +1,114 @@
+"""Bookmarks, and the history by which a node tells whether its disk has reached one.
+
+A *bookmark* says how far a node had fsynced its two logs. Other nodes store it. A disk that has not
+reached one of its own node's bookmarks is an earlier copy (rule current-disks).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from types import MappingProxyType
+from typing import NamedTuple
+
+RUN_RANDOM_BITS = 16
+OPEN_END = (1 << 63) - 1
+ANY_PARTITION = -1
+_LAYOUT = struct.Struct(">8sQQQQ")
+
+
+class Bookmark(NamedTuple):
+    """The fsynced positions of a node's logs. Of one node's bookmarks, the later one is greater."""
+
+    node: bytes
+    run: int
+    data: int
+    votes: int
+    disk: int
+
+    def to_bytes(self) -> bytes:
+        return _LAYOUT.pack(*self)
+
+
+def decode_bookmark(encoded: bytes) -> Bookmark:
+    return Bookmark(*_LAYOUT.unpack(encoded))
+
+
+class Extent(NamedTuple):
+    """The positions up to which a disk holds the two logs."""
+
+    data: int | None = OPEN_END  # None if the log was damaged, which explains any missing end
+    votes: int | None = OPEN_END
+    intact: Mapping[int, int] = MappingProxyType({})
+    """For a partition or ANY_PARTITION, the last position before its first missing record."""
+
+    def limited_to(self, other: Extent) -> Extent:
+        intact = {p: min(at, self.intact.get(p, at)) for p, at in other.intact.items()}
+        ends = _least(self.data, other.data), _least(self.votes, other.votes)
+        return Extent(*ends, {**self.intact, **intact})
+
+
+def _least(one: int | None, other: int | None) -> int | None:
+    return None if one is None or other is None else min(one, other)
+
+
+@dataclass(frozen=True, slots=True)
+class DiskHistory:
+    """What a disk holds of each of its node's recent runs.
+
+    A log's length alone would not do, because an old disk that runs unnoticed writes other records
+    at the positions that it lacks.
+    """
+
+    disk: int
+    is_new: bool = True
+    """Whether some node may still hold a bookmark of the disk that this one has replaced."""
+    runs: Mapping[int, Extent] = field(default_factory=dict)
+    doubted_before: int = 0
+    """The node has already doubted its data because of the runs before this one."""
+    checked_before: int = 0
+    """The runs before this one need no further check. They ended at the position `checked_at`."""
+    checked_at: int = 0
+
+    def limited_to(self, found: Extent) -> DiskHistory:
+        """Return the history after a recovery that has `found` only so much of the logs."""
+        return replace(self, runs={run: one.limited_to(found) for run, one in self.runs.items()})
+
+    def with_run(self, wall_ms: int, random: int, above: int = 0) -> DiskHistory:
+        """Return the history with a new run, whose number exceeds `above` and all earlier ones."""
+        run = max(wall_ms << RUN_RANDOM_BITS, above, self.last_run) + 1 + random
+        return replace(self, runs={**self.runs, run: Extent()})
+
+    @property
+    def last_run(self) -> int:
+        return max(self.runs, default=0)
+
+    def checked(self, position: int) -> DiskHistory:
+        """Return the history without the earlier runs, which ended at `position`."""
+        run = self.last_run
+        return DiskHistory(self.disk, self.is_new, {run: Extent()}, run, run, position)
+
+    def is_behind(self, bookmark: Bookmark) -> bool:
+        """Return whether `bookmark` proves that this disk is an earlier copy."""
+        if self._has_replaced(bookmark) or bookmark.run < self.doubted_before:
+            return False
+        if (held := self.runs.get(bookmark.run)) is None:
+            return True
+        pairs = (held.data, bookmark.data), (held.votes, bookmark.votes)
+        return any(end is not None and end < position for end, position in pairs)
+
+    def lacking(self, bookmark: Bookmark | None, partitions: frozenset[int]) -> frozenset[int]:
+        """Return the `partitions` that may lack a record of an ordinary key before `bookmark`."""
+        if bookmark is None or self._has_replaced(bookmark):
+            return frozenset()
+        run, position = bookmark.run, bookmark.data
+        if run < self.checked_before:  # only later damage can matter
+            run, position = self.checked_before, min(position, self.checked_at)
+        if (held := self.runs.get(run)) is None:
+            return partitions
+        short = {partition for partition, end in held.intact.items() if end < position}
+        return partitions if ANY_PARTITION in short else partitions & short
+
+    def _has_replaced(self, bookmark: Bookmark) -> bool:
+        return self.is_new and bookmark.disk != self.disk

@@ -1,0 +1,96 @@
+"""Tests of the decisions about old disks. tests/sim/old_disks.py tests whole clusters."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.node.disk_check import (
+    ALONE_MS,
+    Bookmarks,
+    ConfirmedBookmarks,
+    DiskCheck,
+    Report,
+    Verdict,
+)
+from dynamo_ray.core.node.disk_history import ANY_PARTITION, Bookmark, DiskHistory, Extent
+from dynamo_ray.core.settings import Settings
+
+ME, B, C = NODES = b"a" * 8, b"b" * 8, b"c" * 8
+MEMBERS = tuple(Member(node, node.decode()) for node in NODES)
+RING = placed(ClusterConfig(bytes(16), "test", Settings(partitions=2), MEMBERS), View()).ring
+BOTH, NONE = frozenset({0, 1}), frozenset[bytes]()
+WHOLE = Extent(10, 0, {ANY_PARTITION: 10})
+
+
+def at(position: int, run: int = 1, node: bytes = ME) -> Bookmark:
+    return Bookmark(node, run, position, 0, 7)
+
+
+def restarted(found: Extent = WHOLE) -> DiskCheck:
+    history = DiskHistory(7, False, {1: found}).with_run(0, 0)
+    check = DiskCheck(ME, Bookmarks(history), 10, RING, is_blank=False)
+    check.on_members(RING, NODES, ())
+    return check
+
+
+def hear(check: DiskCheck, seen: Bookmark, required: Bookmark) -> Verdict | None:
+    for node in B, C:
+        check.on_report(Report(node, at(1, node=node), seen, {ME: required}, BOTH))
+    check.decide(0, NONE, BOTH, 0)
+    return check.state.verdict
+
+
+def test_data_is_set_aside_only_behind_a_required_bookmark() -> None:
+    assert hear(restarted(), at(10), at(10)) is None
+    assert hear(restarted(), at(11), at(10)) == Verdict(True, frozenset())
+    assert hear(restarted(), at(11), at(11)) == Verdict(True, BOTH)
+
+
+def test_damage_costs_only_its_partition_and_no_votes() -> None:
+    assert hear(restarted(Extent(10, 0, {1: 4})), at(10), at(5)) == Verdict(False, frozenset({1}))
+
+
+def test_lost_run_is_recognised_once_even_if_the_clock_was_set_back() -> None:
+    check, lost = restarted(), at(3, run=99)
+    assert hear(check, lost, lost) == Verdict(True, BOTH)
+    history = check.state.history
+    assert not history.is_behind(lost) and not history.lacking(lost, BOTH)
+
+
+def test_wait_of_a_lone_node_begins_when_a_member_reaches_it() -> None:
+    check, down = restarted(), frozenset({B, C})
+    check.on_reached(5 * ALONE_MS)
+    check.decide(5 * ALONE_MS, down, BOTH, 0)
+    before = check.may_serve
+    check.decide(6 * ALONE_MS, down, BOTH, 0)
+    assert (before, check.may_serve, check.has_passed) == (False, True, False)
+    assert check.report_for(B, at(20, run=2)).own is None
+
+
+def test_node_does_not_vouch_for_a_partition_that_it_has_never_had() -> None:
+    check = restarted()
+    hear(check, at(10), at(10))
+    check.on_partitions(BOTH, frozenset({1}))
+    check.on_partitions(BOTH, BOTH)
+    report = check.report_for(B, None)
+    assert report.vouched == {0} and not report.required
+
+
+def test_earlier_runs_and_removed_nodes_are_forgotten() -> None:
+    check = restarted()
+    hear(check, at(10), at(10))
+    check.require([at(1, node=C)])
+    check.on_members(RING, (ME, B), [C])
+    check.require([at(2, node=C)])
+    state = check.state
+    assert (list(state.seen), state.required, len(state.history.runs)) == ([B], {}, 1)
+
+
+def test_confirmed_bookmarks_are_due_before_the_second_confirm() -> None:
+    for now_ms in range(0, 24_000, 499):
+        confirmed = ConfirmedBookmarks(24_000)
+        confirmed.add(at(1), now_ms)
+        assert not confirmed.take_due(now_ms + 12_000)
+        assert confirmed.take_due(now_ms + 18_000) == [at(1)]
