@@ -26,6 +26,7 @@ from dynamo_ray.storage.log import NAME as SEGMENT_NAME
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import EARLIER, ENDED, REACHED, UNSYNCED, VOTED
 from dynamo_ray.storage.markers import FOLDER as EXACT
+from dynamo_ray.storage.old_disks.bookmarks import PATH as BOOKMARKS
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.recovered import Recovery
@@ -37,7 +38,8 @@ from dynamo_ray.storage.views import PATH as VIEW
 
 KEY_BYTES_MAX = 65_535
 MARKERS = {EARLIER, ENDED, REACHED, UNSYNCED, VOTED}
-KNOWN_NAMES = {identities.PATH, LOCK, VIEW, PUTS, BACKUPS, EXACT, quarantine.FOLDER, *MARKERS}
+KNOWN_NAMES = {identities.PATH, LOCK, VIEW, PUTS, BACKUPS, BOOKMARKS, *MARKERS}
+KNOWN_NAMES |= {EXACT, quarantine.FOLDER}
 TEMP_SUFFIXES = (".new", ".aside")
 
 

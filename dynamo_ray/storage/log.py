@@ -142,6 +142,11 @@ class Log:
         return self._written_before + self._size
 
     @property
+    def synced(self) -> int:
+        """The sequence number of the last frame that `sync` has made durable."""
+        return max(0, self._synced)
+
+    @property
     def held(self) -> int:
         return self._old_segment_bytes + self._size
 

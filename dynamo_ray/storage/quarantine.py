@@ -3,17 +3,22 @@
 Damaged byte ranges are copied there, and wholly unusable files are moved there. Nodes never load
 data from this folder. If a copy or move fails, a starting node carries on, because it must be able
 to start on a full disk. An offline repair raises an error instead.
+
+A running node deletes the files after a week, or sooner if it needs their space.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 
-from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import StorageError, UnsafePathError
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
+from dynamo_ray.storage.disk import Disk, size_or_zero
+from dynamo_ray.storage.errors import StorageError, UnsafePathError, WriteFailedError
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 
 FOLDER = "quarantine"
+SINCE = "SINCE"  # when each file was first found here; a moved file keeps its older time
+KEEP_MS = 7 * 24 * 3600 * 1000
 
 
 def path_for(path: str) -> str:
@@ -58,6 +63,33 @@ def replace(disk: Disk, path: str, successor: str) -> None:
     if successor:
         disk.rename(successor, path)
     disk.sync_dir("")
+
+
+def sweep(disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool) -> list[str]:
+    """Delete the files that are due, and return their names.
+
+    All are due if they exceed the disk's `free_bytes`. Otherwise those that have been here for a
+    week are due, provided that the node's data `is_rebuilt`.
+    """
+    names = [name for name in disk.names(FOLDER) if not name.startswith(SINCE)]
+    known: dict[str, int] = {}
+    with suppress(StorageError, KeyError):
+        known = read_checksummed(disk, path_for(SINCE))["files"]
+    since = {name: min(known.get(name, now_ms), now_ms) for name in names}
+    size = sum(size_or_zero(disk, path_for(name)) for name in names)
+    is_tight = free_bytes is not None and free_bytes < size
+    for name in names:
+        if is_tight or (is_rebuilt and now_ms - since[name] >= KEEP_MS):
+            with suppress(StorageError):  # such as a folder that an operator has put here
+                disk.remove(path_for(name))
+                del since[name]
+    with suppress(WriteFailedError):
+        if not since:
+            disk.remove(path_for(SINCE))
+            disk.remove(FOLDER)
+        elif since != known:
+            write_checksummed(disk, path_for(SINCE), {"files": since})
+    return [name for name in names if name not in since]
 
 
 def make_durable(disk: Disk) -> None:

@@ -16,6 +16,9 @@ class Recovery:
     hints        for each key awaiting hinted handoff, the ids of the nodes to deliver it to
     quarantined  the partitions that are known to have lost data
     suspect      True if data was lost, but the affected partitions are unknown
+    intact       for each partition that lost log records, or ANY_PARTITION if that is unknown, the
+                 last position before the loss
+    ends_unclear True if the log ends with bytes that may be a torn write or damage
     damages      the corrupt or missing data, excluding writes torn by an ordinary crash
     notes        a message for each problem, including torn writes
     """
@@ -33,6 +36,8 @@ class Recovery:
     notes: list[str] = field(default_factory=list)
     damages: list[Damage] = field(default_factory=list)
     generation: SnapshotInfo | None = None
+    intact: dict[int, int] = field(default_factory=dict)
+    ends_unclear: bool = False
 
     @property
     def complete(self) -> bool:

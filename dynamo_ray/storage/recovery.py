@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from dynamo_ray.core.node.disk_history import ANY_PARTITION
 from dynamo_ray.native import module
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns, decode_payload, drop_rows
@@ -100,6 +101,7 @@ class Replay:
         self._check_end(self._log_end)
         self._loader.flush_covered()
         self.found.quarantined = frozenset(self._quarantined)
+        self.found.ends_unclear = self.ends_unclear
 
     def _check_end(self, log_end: LogEnd | None) -> None:
         if log_end is None:
@@ -297,6 +299,8 @@ class Replay:
         if is_covered:
             self._loader.scan_covered(valid)
             return
+        if valid is not columns:
+            self._on_hole(columns.partitions, frame.position)
         if frame.partitions is None:
             text = f"a frame in log segment {number} has intact records but a bad partition list"
             self._damage(path, frame[:2], text, NOTHING)
@@ -312,8 +316,10 @@ class Replay:
             self._damage(path, frame[:2], text, NOTHING)
         elif affected is not None and max(affected, default=0) < len(self.found.maps):
             self._damage(path, frame[:2], f"{text} and were quarantined", PARTITIONS, affected)
+            self._on_hole(affected, frame.position)
         else:
             self._damage(path, frame[:2], text, NODE)
+            self._on_hole([ANY_PARTITION], frame.position)
         self._quarantine(number, content, frame)
 
     def _replay_fast(
@@ -380,7 +386,13 @@ class Replay:
         if missing > 0:
             text = f"{missing} frames are missing before frame {position} in log segment {number}"
             self._damage(segment_path(number), (0, 0), text, NODE)
+            self._on_hole([ANY_PARTITION], self.found.position + 1)
             self.found.position = position - 1
+
+    def _on_hole(self, partitions: Iterable[int], position: int) -> None:
+        if position > 1:  # otherwise no earlier value can have outlived its tombstone
+            for partition in partitions:
+                self.found.intact.setdefault(partition, position - 1)
 
     def _report_progress(self, size: int) -> None:
         self.found.bytes += size

@@ -28,6 +28,7 @@ from dynamo_ray.storage.frames import (
 )
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED
+from dynamo_ray.storage.old_disks.bookmarks import record_damage
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX
@@ -48,8 +49,9 @@ def repair_store(
     try:
         found = store.recover(validator=validator)
         _save_damaged_files(disk, found)
+        record_damage(disk, found)
         store.new_incarnation(options.now_ms, random8)
-        _take_snapshot(store, found)
+        take_snapshot(store, found)
         damaged = {damage.path for damage in [*found.damages, *view_damages(disk)]}
         for path in (REACHED, VIEW):  # close() recreates REACHED; a running node recreates VIEW
             if path in damaged and disk.exists(path):
@@ -70,7 +72,7 @@ def _save_damaged_files(disk: Disk, found: Recovery) -> None:
     quarantine.make_durable(disk)
 
 
-def _take_snapshot(store: Store, found: Recovery) -> None:
+def take_snapshot(store: Store, found: Recovery) -> None:
     snapshot = store.begin_snapshot()
     for partition, states in enumerate(found.maps):
         records = (Record(partition, k, one, found.hints.get(k, b"")) for k, one in states.items())

@@ -91,6 +91,12 @@ class Store:
         return self._ready.position
 
     @property
+    def synced(self) -> int:
+        """A position up to which the log is known to be durable."""
+        log = self._log
+        return 0 if log is None else log.synced
+
+    @property
     def bytes_since_snapshot(self) -> int:
         """The approximate number of log bytes written since the last finished snapshot began."""
         if self._log is None:  # the status of a closing member can still be requested

@@ -1,0 +1,1 @@
+"""The file by which a node recognises an old disk, and the steps that set its data aside."""
