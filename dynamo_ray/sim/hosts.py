@@ -11,6 +11,7 @@ from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.node.disk_check import Verdict
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
@@ -215,6 +216,9 @@ class NodeHost(Host):
         self.is_damaged = self.lost_power = self.has_bad_sync = False
         """Flags for the disk faults that have occurred since the node last started."""
         self.was_full = False
+        self.had_old_disk = False
+        self.has_old_disk = False
+        """True from the restore of a volume snapshot until the node serves again."""
         self.witness: NodeObserver
 
     async def open(self) -> NodeServer:
@@ -321,6 +325,14 @@ class NodeHost(Host):
         self.start_later()
         raise KilledError
 
+    def restart_for(self, verdict: Verdict) -> NoReturn:
+        """Simulate the exit of a server that has found its disk outdated, and restart it."""
+        if not (self.had_old_disk if verdict.is_old else self.was_damaged):
+            self.violation("false alarm", f"{self.name} took its disk for outdated: {verdict}")
+        self.stop()
+        self.start_later()
+        raise KilledError
+
     def violation(self, rule: str, text: str) -> None:
         self.history.violation(rule, self.now_us, text)
 
@@ -369,7 +381,7 @@ class NodeHost(Host):
     def is_busy(self) -> bool:
         """True while the node is not ready, or has pending log writes or data to send to others."""
         server = self.server
-        if server is None or server.record is None:
+        if server is None or server.record is None or not server.disk_check.may_serve:
             return True
         node = server.node
         is_working = server.log.is_busy or bool(server.log.waiting) or node.reaper.is_busy

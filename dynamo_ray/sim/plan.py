@@ -35,6 +35,7 @@ PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
 MIXED_SHARE = 0.15
 SPREAD_SHARE = 0.25
+OLD_DISK_SHARE = 0.2
 SNAPSHOT_S = 0.7
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
@@ -116,6 +117,8 @@ class Plan:
     """If True, nodes are added and removed as simulated Ray machines come and go (sim/ray.py)."""
     busy_operations: int = BUSY_OPERATIONS
     """The rate of exact operations from which a node collects garbage as a busy node does."""
+    old_disks: int = 0
+    """The number of volume snapshots from which a node is later rebooted."""
 
     @property
     def changes(self) -> bool:
@@ -204,6 +207,9 @@ def draw_plan(world: World) -> Plan:
         think_us = garbage.choice((150, 400)) * MILLISECOND
         plan = replace(plan, grace_s=8.0, think_us=think_us, skew_ms=garbage.choice((0, 50)))
         plan = replace(plan, ttl_share=garbage.choice((0.0, 0.5, 1.0)))
+    old_disks = world.stream("old disks")
+    if old_disks.random() < OLD_DISK_SHARE:
+        plan = replace(plan, old_disks=old_disks.randint(1, 2))
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)
     return plan

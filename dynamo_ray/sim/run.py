@@ -25,6 +25,7 @@ from dynamo_ray.sim.faults.schedule import (
     Fault,
     draw_clocks_and_backups,
     draw_exact_points,
+    draw_old_disks,
     draw_outages,
     draw_redis_faults,
     draw_schedule,
@@ -113,6 +114,7 @@ class Run(ExitStack):
             schedule += draw_upgrade(plan, self.world.stream("upgrade tape"))
             schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
             schedule += draw_slow_mints(plan, self.world.stream("shared tape"))
+            schedule += draw_old_disks(plan, self.world.stream("old disk tape"), schedule)
         self.schedule = tuple(schedule)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)

@@ -340,6 +340,7 @@ def test_node_that_lost_its_paxos_state_is_reported_as_not_voting(tmp_path: Path
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             session, credentials = client.session, cluster.credentials
+            await until((tmp_path / "n3" / "VOTED").exists)
             await cluster.kill_node("n2")
             await cluster.kill_node("n3")
             shutil.rmtree(tmp_path / "n3" / "exact")

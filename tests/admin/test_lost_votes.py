@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.server.node.server import NodeServer
-from tests.support.loopback import Loopback, run
+from tests.support.loopback import Loopback, run, until
 
 SETTINGS = Settings(partitions=8)
 
@@ -32,6 +32,7 @@ def test_accept_loss_command_names_nodes_too_old_to_support_it(
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             await cluster.settled()
             for name in ("n1", "n2"):
+                await until((tmp_path / name / "VOTED").exists)
                 await cluster.kill_node(name)
                 shutil.rmtree(tmp_path / name / "exact")
                 await cluster.start_node(name, first_start=False)

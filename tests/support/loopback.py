@@ -122,7 +122,8 @@ class Loopback:
     def _is_settled(self) -> bool:
         alive = {server.me for server in self.nodes.values()}
         servers: list[Any] = [*self.coordinators.values(), *self.nodes.values()]
-        return all(
+        checks = [server.disk_check for server in self.nodes.values()]
+        return all(one.may_serve and not one.unheard & alive for one in checks) and all(
             node in server.peers
             and server.peers[node].connected
             and node not in server.detector.suspected

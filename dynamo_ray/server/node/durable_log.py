@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.process import runtime
+from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import AppendFailedError, StorageError, SyncFailedError
@@ -40,6 +42,7 @@ class DurableLog:
         self.disk, self.store = disk, store
         self.appended = 0
         """The sequence number of the last record that was appended to the log."""
+        self.fsynced_in_c = 0
         self.fsyncs = Histogram()
         self.last_fsync_s = 0.0
         self._sync_lock = runtime.Lock()
@@ -49,6 +52,11 @@ class DurableLog:
         self._needs_snapshot = found.suspect or bool(found.quarantined)
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1
+
+    @property
+    def fsynced(self) -> int:
+        """The position of the last frame that is known to be durable."""
+        return max(self.store.synced, self.fsynced_in_c)
 
     def append(self, batch: Sequence[Persist | PersistVotes]) -> AppendFailedError | None:
         """Append all these records and return None, or return the error that prevented it."""
@@ -92,6 +100,13 @@ class DurableLog:
     def proved(self, partitions: frozenset[int]) -> bool:
         """Record on disk that these partitions have been rebuilt. Return False on failure."""
         return try_write("the end of a rebuild", self.store.proved, partitions)
+
+    def sweep_quarantine(self, now_ms: int, is_rebuilt: bool) -> None:
+        """Delete the quarantined files that are old, or whose space is needed."""
+        with suppress(StorageError):
+            free = room[0] if (room := self.disk.room()) else None
+            if names := durably(quarantine.sweep, self.disk, now_ms, free, is_rebuilt):
+                _log.warning("deleted %d files in %s/quarantine", len(names), self.disk.name)
 
     def close(self, has_unlogged: bool = False) -> None:
         """Wait for a running fsync, and close the log.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -30,10 +30,10 @@ from dynamo_ray.core.messages.effects import (
 )
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import check_epoch
-from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
+from dynamo_ray.core.messages.kinds import BOOKMARKS, COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import Accept
-from dynamo_ray.core.messages.repair import Copy
+from dynamo_ray.core.messages.repair import Confirm, Copy
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.census import Census, scan_states
@@ -45,6 +45,7 @@ from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
+from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
@@ -96,6 +97,7 @@ class NodeServer(Member):
         self._appends = log.waiting
         self._registers = registers
         self._exact_keys = ExactKeyDriver(self, log, registers)
+        self.disk_check = DiskCheckDriver(self, log, registers, self._on_disk_check)
         self._close_task: asyncio.Task[None] | None = None
         self._renewing = False
         self.rebuild = RebuildDriver(self, log, self.submit_local)
@@ -123,6 +125,12 @@ class NodeServer(Member):
         if self._closing:
             reply_to(connection, call, Refused.KIND, to_fields(STOPPING))
             return
+        if kind == BOOKMARKS:
+            self.disk_check.on_request(connection, call, fields)
+            return
+        if not self.disk_check.may_serve:
+            reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
+            return
         if kind in (SCAN, COPY, LIST):
             self._list(connection, call, kind, fields)
             return
@@ -137,7 +145,13 @@ class NodeServer(Member):
                 message = Refused(Code.BAD_REQUEST, str(error))
         if isinstance(message, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(message))
-            return
+        elif isinstance(message, Confirm) and message.writers:
+            serve = partial(self._serve, call=call, message=message, fields=fields)
+            self.disk_check.on_confirm(connection, call, message, serve)
+        else:
+            self._serve(connection, call, message, fields)
+
+    def _serve(self, connection: Any, call: int, message: Any, fields: list[Any]) -> None:
         to, now_ms = self.request_metrics.asked(connection, call, message), monotonic_ms()
         if isinstance(message, Poll):
             self.perform(self.node.on_poll(to, message, now_ms))
@@ -147,8 +161,21 @@ class NodeServer(Member):
 
     def on_open(self, connection: Connection) -> None:
         if connection.role == PEER:
-            connection.interceptor = None if self._closing else self.fast_path
+            self._intercept(connection)
             self._incoming.on_open(connection)
+            self.disk_check.check.on_reached(monotonic_ms())
+
+    def _intercept(self, connection: Connection) -> None:
+        may_serve = self.disk_check.may_serve and not self._closing
+        connection.interceptor = self.fast_path if may_serve else None
+
+    def _on_disk_check(self, has_switched: bool) -> None:
+        if has_switched:
+            for connection in self._accepted():
+                self._intercept(connection)
+            if self.disk_check.may_serve:  # the node needs the time before its first request
+                self._tick_node()
+        self.on_suspicion(frozenset())
 
     def _list(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         asked, epoch = parse_listing(kind, fields, self.ring.partitions)
@@ -245,7 +272,14 @@ class NodeServer(Member):
 
     def _send(self, node: bytes, message: Any, epoch: bytes) -> None:
         on_end = partial(self._on_peer, node, message)
-        ask(self.peers.get(node), message, epoch, self.settings.times.peer_s, on_end)
+        if isinstance(message, Confirm) and message.writers:
+            self.disk_check.send_confirm(message, partial(self._ask, node, epoch), on_end)
+        else:
+            self._ask(node, epoch, message, on_end)
+
+    def _ask(self, node: bytes, epoch: bytes, message: Any, on_end: Callable[[Any], None]) -> None:
+        peer = self.peers.get(node) if self.disk_check.may_serve else None
+        ask(peer, message, epoch, self.settings.times.peer_s, on_end)
 
     def _on_peer(self, node: bytes, message: Any, answer: Any) -> None:
         reply = None if isinstance(answer, Failure) else answer
@@ -312,6 +346,11 @@ class NodeServer(Member):
     def on_tick(self) -> None:
         if self._closing:
             return
+        self.disk_check.on_tick()
+        if self.disk_check.may_serve:
+            self._tick_node()
+
+    def _tick_node(self) -> None:
         unreachable = self._unreachable()
         self._prepare_removals(unreachable)
         self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
@@ -351,12 +390,14 @@ class NodeServer(Member):
         self._incoming.on_view()
         self._features.on_view()
         self.node.replica.knows_time |= bool(self.time.offset_s)
+        self.disk_check.on_view()
         if ring_changed:
             self.rebuild.on_ring(self.ring)
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         if view is not None:
             self.node.on_peer_view(node, view)
+            self.disk_check.on_gossip_done(node)
 
     def _on_up(self, node: bytes) -> None:
         self.node.contact.on_interrupted([node])  # no tick may have seen it as unreachable
@@ -369,12 +410,13 @@ class NodeServer(Member):
 
     def _unreachable(self) -> frozenset[bytes]:
         down = {node for node, peer in self.peers.items() if not peer.connected}
-        return self.detector.suspected | down
+        return self.detector.suspected | down | self.disk_check.unheard
 
     def summary(self) -> dict[str, Any]:
-        replica = self.node.replica
+        replica, summary = self.node.replica, super().summary()
+        summary["advice"] += self.disk_check.advice(self._name)
         return {
-            **super().summary(),
+            **summary,
             "state": self._state(),
             "pid": runtime.process_id(),
             "lane": "Python" if self.fast_path is None else "native",
@@ -387,6 +429,7 @@ class NodeServer(Member):
                 "kept_for_backups": self.node.sweeper.kept_for_backups,
             },
             "doubted": len(replica.in_doubt),
+            "checks_disk": not self.disk_check.may_serve,
             "owned": len(replica.owned),
             "strays": self.node.strays,
             "weight": self.record.weight if self.record else 0,
@@ -433,7 +476,7 @@ class NodeServer(Member):
         if self.listener is not None:
             for connection in self.listener.connections:
                 connection.interceptor = None
-        await asyncio.gather(self._registers.close(), self.log.drain())
+        await asyncio.gather(self._registers.close(), self.log.drain(), self.disk_check.close())
         await super().close()
         await self.housekeeping.close()
         with contextlib.suppress(StorageError):
@@ -483,6 +526,7 @@ async def _start(server: NodeServer, member: RingMember, data_dir: str, host: st
     """Begin a node's incarnation, listen on `host`, and join the cluster."""
     config, storage = server.config, server.storage
     before = server.view.nodes().get(member.node)
+    await server.disk_check.begin()
     if not storage.is_held_back:
         server.start_voting()
     incarnation = await asyncio.to_thread(storage.new_incarnation, wall_ms())

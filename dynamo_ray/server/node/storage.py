@@ -6,6 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import Grant
+from dynamo_ray.core.node.disk_check import Bookmarks, Verdict
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import Replica
@@ -25,7 +27,10 @@ from dynamo_ray.storage.backed_up import save_backed_up
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
-from dynamo_ray.storage.markers import mark_legacy
+from dynamo_ray.storage.markers import FOLDER, mark_legacy
+from dynamo_ray.storage.old_disks.bookmarks import PATH as BOOKMARKS
+from dynamo_ray.storage.old_disks.bookmarks import extent_of, load_bookmarks, save_bookmarks
+from dynamo_ray.storage.old_disks.verdicts import apply_verdict
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
@@ -55,6 +60,10 @@ class NodeStorage(DurableLog):
         super().__init__(disk, store, found, times.snapshot_s, times.remember_s / 10)
         self.maps = found.maps
         self.hints = found.hints
+        self.extent, self.bookmarks = extent_of(found), load_bookmarks(disk)
+        self.has_bad_bookmarks = self.bookmarks is None and disk.exists(BOOKMARKS)
+        self.verdict: Verdict | None = None
+        """The verdict on an old disk that this start has carried out."""
         self.recovery: dict[str, Any] = {
             **recovering.to_dict(),
             "torn_bytes": found.torn_bytes,
@@ -68,7 +77,7 @@ class NodeStorage(DurableLog):
         # How long log segments are kept, so that a restarted node can recognise retried puts.
         self._keep_s = times.remember_s
         self._positions: deque[tuple[float, int]] = deque()
-        self._view_lock = runtime.Lock()
+        self._view_lock, self._bookmarks_lock = runtime.Lock(), runtime.Lock()
         self._truncated_at = self._puts_saved_at = runtime.monotonic()
 
     def init_replica(self, replica: Replica) -> None:
@@ -160,6 +169,12 @@ class NodeStorage(DurableLog):
             what = "the record of backups"
             return not self._is_closed and try_write(what, save_backed_up, *arguments)
 
+    def persist_bookmarks(self, state: Bookmarks) -> bool:
+        with self._bookmarks_lock:
+            if self._is_closed:
+                return False
+            return try_write("the nodes' bookmarks", save_bookmarks, self.disk, state)
+
     def grant(self, promises: Sequence[Grant]) -> bool:
         what = {one.partition: (one.slot, one.generation) for one in promises}
         return try_write("a transfer", self.store.grant, what)  # rule synced-transfer
@@ -178,7 +193,7 @@ class NodeStorage(DurableLog):
         return merge_views(view, self.saved_view)
 
     def close(self, has_unlogged: bool = False) -> None:
-        with self._view_lock:  # another thread may be saving the view
+        with self._view_lock, self._bookmarks_lock:  # other threads may be saving these files
             super().close(has_unlogged)
 
 
@@ -193,8 +208,12 @@ def open_storage(
     warm_up()
     disk = disks.disk_at(Path(data_dir))
     mark_legacy(disk, first_start)
-    store = Store.open(disk, opening_of(config, member, first_start))
-    return NodeStorage(disk, store, config, recovering)
+    options = opening_of(config, member, first_start)
+    open_exact = partial(disks.disk_at, Path(data_dir) / FOLDER)
+    verdict = apply_verdict(disk, open_exact, options, runtime.random_bytes(8))
+    storage = NodeStorage(disk, Store.open(disk, options), config, recovering)
+    storage.verdict = verdict
+    return storage
 
 
 def opening_of(config: ClusterConfig, member: Member, first_start: bool) -> OpenOptions:

@@ -141,6 +141,7 @@ class SyncedAppends:
     ) -> None:
         log = self._log
         log.store.take_back_log(size, position, is_torn=False)
+        log.fsynced_in_c = position
         log.appended, log.last_fsync_s = records[-1].position, results[-1][2]
         for _, _, seconds in results:
             log.fsyncs.observe(seconds)

@@ -23,6 +23,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
 from dynamo_ray.server.node import (
+    disk_check,
     feature_gate,
     log_driver,
     register_store,
@@ -65,6 +66,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     _observe_nodes(patches, cluster)
     _observe_logs(patches, cluster)
     patches.set(runtime, end_process=lambda why: _current_node(cluster).fail(why))
+    patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
     patches.set(feature_gate, DELTA_THRESHOLD=0)
@@ -109,6 +111,12 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
     def new_server(original: Any, self: NodeServer, *args: Any) -> None:
         original(self, *args)
         witness_of(_current_node(cluster)).on_start(self)
+
+    @patches.wrap(NodeServer, "_on_disk_check")
+    def on_disk_check(original: Any, self: NodeServer, has_switched: bool) -> None:
+        if self.disk_check.may_serve:
+            witness_of(_current_node(cluster)).on_serving()
+        original(self, has_switched)
 
     @patches.wrap(NodeServer, "on_view")
     def on_view(original: Any, self: NodeServer, ring_changed: bool) -> None:

@@ -72,6 +72,7 @@ class Witness:
         Incremental log records from later on are applied to them, as a recovery would.
         """
         self._has_deltas = False
+        self._outdated: set[int] = set()  # the partitions in which an old disk lacks writes
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()
         self._versions: dict[bytes, set[Version]] = {}  # only for keys with deltas in the log
@@ -99,6 +100,7 @@ class Witness:
         before = {} if is_first else self.kept
         doubted = frozenset() if is_first else host.replica.in_doubt
         host.last = server
+        host.is_damaged |= host.has_old_disk or server.storage.verdict is not None
         self.recent_views.clear()
         replica = host.replica
         found = {key: state for of in replica.maps for key, state in of.items()}
@@ -127,6 +129,13 @@ class Witness:
         host.is_damaged = host.has_bad_sync and not durability.survives_power
         host.was_full = host.computer.disk.room is not None
         self._is_intact, self._unlogged = True, set()
+
+    def on_serving(self) -> None:
+        """Check that a node that begins to serve has noticed what its old disk lacks."""
+        host = self._host
+        if unnoticed := sorted(self._outdated - host.replica.doubted):
+            host.violation("recovery", f"{host.name} serves {unnoticed} from an old disk")
+        host.has_old_disk, self._outdated = False, set()
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
         notes = [note for note in recovery["notes"] if note not in self._notes]
@@ -170,7 +179,9 @@ class Witness:
             has_lost = host.history.on_lost_writes(
                 key, self._stopped_at, (state, after), at_owners, list(holders.values())
             )
-            if has_lost and (partition not in doubted or not may_forget):
+            if has_lost and host.has_old_disk:
+                self._outdated.add(partition)
+            elif has_lost and (partition not in doubted or not may_forget):
                 why = "for no valid reason" if partition in doubted else "without noticing it"
                 host.violation("recovery", f"{host.name} lost writes of {key!r} {why}")
 
@@ -286,7 +297,8 @@ class Witness:
     def record_removal(self, key: bytes, before: bytes, after: bytes | None) -> None:
         """Record that this node removed or ignored a key's state, or entries of its clock."""
         host = self._host
-        others = {p.name: p.witness.logged.get(key) for p in host.peers.values() if p.is_member}
+        peers = [p for p in host.peers.values() if p.is_member and not p.has_old_disk]
+        others = {p.name: p.witness.logged.get(key) for p in peers}
         config = host.history.config
         limit_ms = ms(host.now_us) + config.skew_ms + config.slack_ms + 1
         reaped = ReapEvent(host.now_us, host.name, before, after, limit_ms)

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from dynamo_ray.sim.cluster import SimCluster
-from dynamo_ray.sim.faults.schedule import Fault
+from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
+from dynamo_ray.sim.faults.schedule import OLD_DISK, Fault
 from dynamo_ray.sim.hosts import Host, NodeHost
 from dynamo_ray.sim.plan import DISK_FAULTS
 from dynamo_ray.sim.virtual.times import SECOND
@@ -14,6 +15,7 @@ from dynamo_ray.sim.workloads.backups import start_backup
 
 CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
 CLOCK_SLACK_MS = 2000  # a member learns the time from a reply, which a slow link delays
+RESTORE_POLL_S = 0.05
 Undo = Callable[[], None]
 
 
@@ -52,10 +54,25 @@ class Nemesis:
     def _begin(self, fault: Fault) -> None:
         if self._is_stopped:
             return
+        if fault.kind == OLD_DISK:
+            if (node := self.cluster.node(fault.host)).is_serving and not node.has_old_disk:
+                snapshot = VolumeSnapshot(node, fault.other)
+                self.cluster.world.after(
+                    fault.for_us / SECOND, None, self._restore, fault, snapshot
+                )
+            return
         undo = inject(self.cluster, fault)
         if undo is not None:
             self.injected.append((self.cluster.now_us, fault))
             self.cluster.world.after(fault.for_us / SECOND, None, self._undo, undo)
+
+    def _restore(self, fault: Fault, snapshot: VolumeSnapshot) -> None:
+        if self._is_stopped:
+            return
+        if snapshot.restore_if_detectable():
+            self.injected.append((self.cluster.now_us, fault))
+        else:
+            self.cluster.world.after(RESTORE_POLL_S, None, self._restore, fault, snapshot)
 
     def _undo(self, undo: Undo) -> None:
         if not self._is_stopped:

@@ -11,6 +11,7 @@ from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
+from dynamo_ray.core.messages.kinds import BOOKMARKS
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
     Accept,
@@ -26,6 +27,7 @@ from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node import storage
+from dynamo_ray.server.node.disk_check import DiskCheckDriver
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.network import message_of
 from dynamo_ray.sim.virtual.patching import Patches
@@ -40,6 +42,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys([ClientPoll.KIND, Poll.KIND], Level.MORE_EXACT),
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
     Accept.KIND: Level.BULK_ROUNDS,
+    BOOKMARKS: Level.EARLY_REMOVAL,
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
@@ -111,6 +114,16 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
         original(self, *args)
         if get_level() < Level.DELTAS:
             self.node.replica.delta_threshold = sys.maxsize
+        if get_level() < Level.EARLY_REMOVAL:
+            self.disk_check.may_serve = True
+
+    def if_checks_disks(original: Any, *args: Any) -> Any:
+        return original(*args) if get_level() >= Level.EARLY_REMOVAL else None
+
+    patches.wrap(DiskCheckDriver, "on_tick")(if_checks_disks)
+    patches.wrap(DiskCheckDriver, "on_gossip_done")(if_checks_disks)
+    patches.wrap(storage, "save_bookmarks")(if_checks_disks)
+    patches.wrap(storage, "apply_verdict")(if_checks_disks)
 
     @patches.wrap(storage, "mark_legacy")
     def opened(original: Any, disk: Disk, is_founder: bool = True) -> None:

@@ -19,6 +19,7 @@ and upgrades are not undone. The kinds of faults are:
     unreadable      a node restarts, and reads of some files fail or return too few bytes
     fsync           the next fsync fails, so the node exits and then rebuilds its partitions
     wipe            a node restarts with an empty disk
+    old disk        a node's volume is copied, and the node later reboots from that copy
     reset           all connections of a member are reset, but no process exits
     join, leave     a new node joins, or a node transfers all its data and leaves
     replace         a node is lost permanently, and a new node takes over its partitions
@@ -49,6 +50,7 @@ EXACT_POINTS = (
 )
 EXACT_POINTS_MAX = 4
 SLOW_MINTS = 12
+OLD_DISK = "old disk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class Fault:
     - For a blocked link (`cut`), it is the host at the far end.
     - For a resource shortage (`crowded`), it names the resource.
     - For a wrong `clock`, it is the error in seconds.
-    - For file damage, it is the path prefix of the files to damage.
+    - For file damage or an old disk, it is the path prefix of the affected files.
     """
 
     kind: str
@@ -157,6 +159,21 @@ def draw_slow_mints(plan: Plan, rng: Random) -> tuple[Fault, ...]:
         for_us = rng.randint(50, 800) * MILLISECOND
         found.append(Fault(rng.choice(("pause", "split", "crash")), node, 0, for_us, after=after))
     return tuple(found)
+
+
+def draw_old_disks(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fault, ...]:
+    """Return restores of one node's volume. `others` are the run's other faults."""
+    # Nodes that lose their disks also lose the bookmarks, so no second node may lose one.
+    bad = {one.host for one in others if one.kind in (*DISK_FAULTS, "replace", "oust")}
+    if plan.n == 1 or len(bad) > 1:
+        return ()
+    node = min(bad, default=f"n{rng.randint(1, plan.nodes)}")
+    span_us = plan.operations * plan.think_us
+    folders = ("", "", "exact/") if plan.exact_clients else ("",)
+    return tuple(
+        Fault(OLD_DISK, node, rng.randint(0, span_us), rng.randint(0, span_us), rng.choice(folders))
+        for _ in range(plan.old_disks)
+    )
 
 
 def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:

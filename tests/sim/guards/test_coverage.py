@@ -10,13 +10,14 @@ from tests.sim.guards import (
     test_early_removal,
     test_garbage_collection,
     test_membership,
+    test_old_disks,
     test_repair,
     test_versions,
 )
 from tests.support.guards import Guard
 
 SUBJECTS = (test_durability, test_versions, test_repair, test_garbage_collection, test_membership)
-SUBJECTS += (test_early_removal,)
+SUBJECTS += (test_early_removal, test_old_disks)
 GUARDS = tuple(guard for subject in SUBJECTS for guard in subject.GUARDS)
 
 
@@ -44,6 +45,7 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
         "same-ring",
         "synced-transfer",
         "checked-bytes",
+        "current-disks",
     }
 
 
