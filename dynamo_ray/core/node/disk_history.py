@@ -9,7 +9,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 from typing import NamedTuple
 
 RUN_RANDOM_BITS = 16
@@ -35,12 +34,13 @@ def decode_bookmark(encoded: bytes) -> Bookmark:
     return Bookmark(*_LAYOUT.unpack(encoded))
 
 
-class Extent(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Extent:
     """The positions up to which a disk holds the two logs."""
 
     data: int | None = OPEN_END  # None if the log was damaged, which explains any missing end
     votes: int | None = OPEN_END
-    intact: Mapping[int, int] = MappingProxyType({})
+    intact: Mapping[int, int] = field(default_factory=dict)
     """For a partition or ANY_PARTITION, the last position before its first missing record."""
 
     def limited_to(self, other: Extent) -> Extent:

@@ -92,9 +92,9 @@ class DiskCheckDriver:
         # With a damaged file nothing can be compared, so the disk poses as a replacement.
         disk = self._random if storage.has_bad_bookmarks else storage.store.identity.created_ms
         state = storage.bookmarks or Bookmarks(DiskHistory(disk))
-        found = storage.extent._replace(votes=None)
+        found = replace(storage.extent, votes=None)
         if votes is not None and len(votes.store.doubted) < self._member.ring.partitions:
-            found = found._replace(votes=votes.store.position)
+            found = replace(found, votes=votes.store.position)
         history = state.history.limited_to(found).with_run(wall_ms(), self._random)
         return replace(state, history=history)
 
