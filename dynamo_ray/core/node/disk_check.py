@@ -172,9 +172,8 @@ class DiskCheck:
             self._passed_run = history.last_run
 
     def _has_witness(self) -> bool:
-        if not self.unheard or self._earlier_releases or self._ring.copies == 1:
-            return True
-        return any(report.seen is not None for report in self._reports.values())
+        has_answer = bool(self._reports or self._earlier_releases)
+        return has_answer or not self.unheard or self._ring.copies == 1
 
     def _judge(self, seen: Bookmark | None, required: Bookmark | None) -> None:
         history = self.state.history
