@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import subprocess
 import sys
+import sysconfig
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -30,6 +32,8 @@ COMMITS = {
     "0.6.0, level 8": "c8b8007c",
     "0.7.0.dev0": "41baebcf",
 }
+# The build from which every CI run upgrades a cluster under load: 0.7.0.dev0 at feature level 10.
+BASELINE = "53766736"
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
 # Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
@@ -38,7 +42,8 @@ OFFLINE_RAY = f"""
 import os, sys
 if sys.orig_argv[1:3] == [{str(Path(sys.executable).with_name("ray"))!r}, "start"]:
     os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[2:]])
-if " ".join(sys.orig_argv[2:4]).endswith("actors/offline_ray.py start"):  # its path in 0.7.0.dev0
+is_offline = " ".join(sys.orig_argv[2:4]).endswith("/offline_ray.py start")  # since 0.7.0.dev0
+if is_offline and sys.orig_argv[2] != {RAY_COMMAND[-1]!r}:
     os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[3:]])
 
 def refuse_ray_start(event, arguments):
@@ -75,6 +80,24 @@ def sources(commit: str | None, folder: Path) -> Path:
     (folder / "dynamo_ray").symlink_to(source / "dynamo_ray")
     (folder / "dynamo_ray_cli").symlink_to(source / "cli")
     return folder
+
+
+def build_c_library(place: Path) -> None:
+    """Compile the C extension of the earlier release in `place`, as its installation would.
+
+    pip would need a package index for its build tools, and would take longer to optimize the code.
+    """
+    native = place / "archive/dynamo_ray/native"
+    code = "from dynamo_ray.native.sources import print_header; print_header()"
+    header = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=place, env=release(place), timeout=COMMAND_S
+    )
+    (place / "formats.h").write_bytes(header)
+    flags = ["-shared", "-fPIC", "-std=c11", "-fwrapv", "-fvisibility=hidden", "-D_GNU_SOURCE"]
+    flags += [f"-I{one}" for one in (native, place, sysconfig.get_path("include"))]
+    library = native / f"_compiled{sysconfig.get_config_var('EXT_SUFFIX')}"
+    command = [os.environ.get("CC", "cc"), *flags, *native.rglob("*.c"), "-o", library]
+    subprocess.run(command, check=True, timeout=COMMAND_S)
 
 
 def release(place: Path, **more: str) -> dict[str, str]:
@@ -136,24 +159,30 @@ class Installed:
 
 
 class Working:
-    """Runs a client of one release (working.py) in a subprocess."""
+    """Runs a client of one release (working.py or sessions.py) in a subprocess."""
 
-    def __init__(self, installed: Installed, release: str, who: str) -> None:
+    def __init__(
+        self, installed: Installed, release: str, who: str, script: str = "working.py"
+    ) -> None:
         addresses, token = installed.place()
         where = {"ADDRESSES": ",".join(addresses), "TOKEN": token}
         self._process = subprocess.Popen(
-            [sys.executable, str(HERE / "working.py"), who],
+            [sys.executable, str(HERE / script), who],
             env=installed.environment(release, **where),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
-        assert self._process.stdout is not None
-        assert self._process.stdout.readline() == "ready\n"
+        output = self._process.stdout
+        assert output is not None
+        if not select.select([output], [], [], COMMAND_S)[0] or output.readline() != "ready\n":
+            self.kill()
+            raise AssertionError(f"the {release} client did not start; see its stderr")
 
     def end(self) -> dict[str, Any]:
         """Let the client finish, and return its results."""
-        output, _ = self._process.communicate(timeout=30)
+        output, _ = self._process.communicate(timeout=COMMAND_S)
+        assert self._process.returncode == 0, "the client failed; see its stderr"
         return dict(json.loads(output))
 
     def kill(self) -> None:

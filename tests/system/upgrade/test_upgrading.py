@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,16 @@ from dynamo_ray import NodeStatus
 from dynamo_ray.cluster.by_address import status
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
-from tests.system.upgrade.releases import COMMITS, NEW, OLD, Installed, Working
+from dynamo_ray.native import module
+from tests.system.upgrade.releases import (
+    BASELINE,
+    COMMITS,
+    NEW,
+    OLD,
+    Installed,
+    Working,
+    build_c_library,
+)
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(300)]
 
@@ -25,8 +35,13 @@ pytestmark = [pytest.mark.ray, pytest.mark.timeout(300)]
 @pytest.fixture
 def installed(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Installed]:
     """A running cluster of release 0.1.0, or of the release that is given as a parameter."""
-    found = Installed(tmp_path, COMMITS[getattr(request, "param", "0.1.0")])
-    folder = str(tmp_path / "data")
+    with started(Installed(tmp_path, COMMITS[getattr(request, "param", "0.1.0")])) as found:
+        yield found
+
+
+@contextmanager
+def started(found: Installed) -> Iterator[Installed]:
+    folder = str(found.folder / "data")
     found.dr("start", "carts", "--nodes", "4", "--partitions", "16", "--data-dir", folder)
     try:
         yield found
@@ -62,6 +77,29 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
         client.exact.put("begins now", b"1")
     installed.dr("verify")
     assert "already" in installed.dr("upgrade")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(sys.platform != "linux" or not module(), reason="needs Linux and the C library")
+def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(tmp_path: Path) -> None:
+    """Clients of both builds check every read of live, deleted and expired keys (sessions.py)."""
+    installed = Installed(tmp_path, BASELINE)
+    build_c_library(tmp_path / OLD)
+    with started(installed), ExitStack() as stack:
+        assert members_running(installed, OLD) == 6
+        clients = []
+        for release in (OLD, NEW):
+            clients.append(Working(installed, release, release, "sessions.py"))
+            stack.callback(clients[-1].kill)
+        installed.install(NEW)
+        installed.dr("upgrade", "--all", "--yes")  # the builds may share their version and level
+        assert members_running(installed, NEW) == 6
+        for result in [client.end() for client in clients]:
+            print(result)
+            assert result["added_meanwhile"] > 100
+            assert set(result["ordinary"]) == set(result["exact"]) == {"live", "expired", "deleted"}
+        assert "already" in installed.dr("upgrade")
+        installed.dr("verify")
 
 
 @pytest.mark.slow
@@ -124,6 +162,15 @@ def started_again(installed: Installed, name: str, version: str) -> NodeStatus:
                 return one
         time.sleep(0.3)
     raise TimeoutError(f"{name} did not come back")
+
+
+def members_running(installed: Installed, release: str) -> int:
+    """Count the members that have loaded a release's C library, which tells any builds apart."""
+    native = (installed.folder / release / "dynamo_ray/native").resolve()
+    known = seen(installed)
+    pids = [one.pid for one in known.nodes] + [one["pid"] for one in known.coordinators]
+    assert all(one.fast_path for one in known.nodes)
+    return sum(f"{native}/_compiled" in Path(f"/proc/{pid}/maps").read_text() for pid in pids)
 
 
 def seen(installed: Installed) -> dynamo_ray.Status:
