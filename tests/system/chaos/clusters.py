@@ -39,6 +39,7 @@ ROOT = Path(__file__).resolve().parents[3]
 # Lets the members import the package if it is not installed.
 PATH = os.pathsep.join([str(ROOT), str(ROOT / ".editable"), os.environ.get("PYTHONPATH", "")])
 FOUND_S = 120.0
+BACK_S = 120.0  # a busy machine with two cores needs 40 s to restart all members
 COMMAND = "from dynamo_ray_cli.main import run; run()"
 PAGE_S = 5.0
 
@@ -100,7 +101,7 @@ class DrillCluster:
             os.kill(pid, sign)
         return pids
 
-    def wait_until_back(self, killed: dict[str, int], timeout_s: float = 40.0) -> None:
+    def wait_until_back(self, killed: dict[str, int], timeout_s: float = BACK_S) -> None:
         """Wait until Ray has restarted the killed members and they answer with new pids."""
 
         def are_back() -> bool:

@@ -1,6 +1,7 @@
 """Chaos drills that add, remove and replace nodes on real actors, under load and with kills.
 
-Each change runs as a `dynamo-ray` command in its own process. Run them with `make chaos`.
+Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs all drills, and
+`make test-all` those not marked slow.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from tests.system.chaos.clusters import DrillCluster, _ran, wait
 from tests.system.chaos.drills import DrillResult, drill
 from tests.system.chaos.test_members import assert_nothing_failed, assert_sound
 
-pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
+slow = pytest.mark.slow
 
 Keep = Callable[[DrillResult], DrillResult]
 END = """
@@ -77,6 +79,7 @@ def killing(cluster: DrillCluster, name: str, after_s: float = 3.0) -> Callable[
     return kill
 
 
+@slow
 def test_adding_a_node_under_load_causes_no_failed_requests(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
@@ -86,6 +89,7 @@ def test_adding_a_node_under_load_causes_no_failed_requests(
     assert "n6" in names(whole)
 
 
+@slow
 def test_removing_a_node_under_load_causes_no_failed_requests(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
@@ -103,6 +107,7 @@ def test_node_is_added_while_sending_node_is_killed(
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "add", "n7", beside=beside)))
 
 
+@slow
 def test_node_is_removed_while_receiving_node_is_killed(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
@@ -111,6 +116,7 @@ def test_node_is_removed_while_receiving_node_is_killed(
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "remove", "n7", beside=beside)))
 
 
+@slow
 def test_node_that_is_gone_for_good_is_replaced(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:

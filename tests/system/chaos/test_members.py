@@ -1,12 +1,15 @@
 """Chaos drills that kill, suspend, reset and cut off real members under load.
 
 The assertions are mostly about counts. Time limits are generous multiples of the time to suspect an
-unresponsive node. `make chaos` runs all drills, and `make test` those not marked slow.
+unresponsive node. `make chaos` runs all drills, and `make test-all` those not marked slow: one for
+each way in which a replica catches up.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -16,6 +19,7 @@ from typing import Any
 
 import pytest
 
+import dynamo_ray
 from tests.system.chaos.clusters import DrillCluster, wait
 from tests.system.chaos.drills import DrillResult, Outside, drill
 from tests.system.chaos.sockets import cut, hindrance, reset_all
@@ -103,6 +107,34 @@ def test_killed_node_recovers_without_failed_requests(whole: DrillCluster, keep:
     assert after.keys > 0 and after.recovery["records"] > 0
 
 
+def test_node_that_lost_its_disk_gets_back_keys_that_nobody_reads(
+    whole: DrillCluster, keep: Keep, folder: Path
+) -> None:
+    """Reads and writes repair the keys of the load, so only idle keys prove the rebuild."""
+    idle = {b"idle %d" % number: b"%d" % number for number in range(200)}
+    with dynamo_ray.connect(address=whole.addresses, token=whole.token, timeout_s=20) as client:
+        client.put_many(idle, w=3, strict=True)
+    before = asyncio.run(whole.copies(set(idle)))
+    assert any("n4" in copies for copies in before.values())
+    pids: dict[str, int] = {}
+
+    def lose_disk() -> None:
+        pids.update(whole.signal(STOP, "n4"))  # Ray would restart a killed node during the removal
+        try:
+            shutil.rmtree(folder / "nodes/n4")
+        finally:
+            os.kill(pids["n4"], KILL)
+
+    def wait_until_rebuilt() -> None:
+        whole.wait_until_back(pids)
+        wait(lambda: asyncio.run(whole.copies(set(idle))) == before, what="the idle keys")
+        wait(lambda: not any(one.doubted for one in whole.status().nodes), what="all partitions")
+
+    fault = "a node loses its disk"
+    assert_nothing_failed(keep(drill(whole, fault, lose_disk, wait_until_rebuilt, 1.0, ["n4"])))
+    assert {node.name: node for node in whole.status().nodes}["n4"].recovery["records"] == 0
+
+
 @slow
 def test_killed_coordinator_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(killed(whole, "a coordinator is killed", "c1")))
@@ -125,7 +157,6 @@ def test_load_without_fault_has_no_failed_requests(whole: DrillCluster, keep: Ke
     assert drilled.strict_failed == 0
 
 
-@slow
 def test_paused_node_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(stopped(whole, "a node is suspended for 3 s", "n3")))
 
@@ -180,7 +211,6 @@ def test_reset_of_node_connections_causes_no_failed_requests(
     assert_nothing_failed(drilled)
 
 
-@slow
 def test_both_sides_of_network_partition_accept_writes(
     whole: DrillCluster, keep: Keep, folder: Path
 ) -> None:
@@ -209,7 +239,6 @@ def test_rolling_restart_causes_no_failed_requests(whole: DrillCluster, keep: Ke
     assert_nothing_failed(keep(drill(whole, "each member is killed, one by one", roll, lasts_s=0)))
 
 
-@slow
 def test_kill_of_all_members_loses_no_acknowledged_write(whole: DrillCluster, keep: Keep) -> None:
     """Requests fail while all members are down, but every acknowledged write survives."""
     drilled = keep(killed(whole, "all members are killed at once", *NODES, *COORDINATORS))
