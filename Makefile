@@ -18,15 +18,18 @@ first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_star
 c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12
+only ?= not soak
 ray ?= 2.49.0
 python ?= python3.13
 
-.PHONY: help docs demo test test-all check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help docs demo test test-all fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
 	@echo 'make test          run the linters and most tests, some on Ray (under 5 minutes)'
-	@echo 'make test-all      run the remaining tests, except those of make soak (15 minutes)'
+	@echo 'make test-all      run the remaining tests, except the slow ones (20 minutes)'
+	@echo 'make fault-test    run only the drills and upgrades of make test-all (5 minutes)'
+	@echo 'make slow-test     run the slow tests whose markers match only="$(only)" (over an hour)'
 	@echo 'make check         run the linters and the quick tests of the core (2 minutes)'
 	@echo 'make format        format the Python and C code'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
@@ -55,6 +58,12 @@ test-all: setup
 	$(run) pytest $(spread) $(extended) $(addprefix --ignore ,$(simulations)) && \
 	$(on_ray) $(addprefix --deselect ,$(first_on_ray)) || { kill -INT $$!; wait; exit 1; }; \
 	wait $$!; status=$$?; cat build/simulations.log; exit $$status
+
+fault-test: setup
+	@$(on_ray) tests/system/chaos tests/system/upgrade/test_upgrading.py
+
+slow-test: setup
+	@RAY_worker_niceness=0 $(run) pytest -m 'slow and ($(only))' --timeout 900 $(options)
 
 check: lint
 	@$(run) pytest $(spread) -m 'not (extended or slow)' tests/architecture tests/core tests/sim

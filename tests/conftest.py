@@ -57,6 +57,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="FILE",
         help="write what came out of the drills (tests/system/chaos) to this file, as JSON",
     )
+    group.addoption(
+        "--no-skips",
+        action="store_true",
+        help="fail a test that is skipped, for example because a program or a privilege is missing",
+    )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail") and item.config.getoption("no_skips"):
+        report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]} (--no-skips)"
+    return report
 
 
 @pytest.fixture(scope="session")

@@ -220,3 +220,12 @@ def test_sigint_reaches_tests_run_as_a_background_job(tmp_path: Path, how: tuple
         preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_IGN),
     )
     assert "1 passed" in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(("options", "code"), [((), 0), (("--no-skips",), 1)])
+def test_skipped_test_fails_only_with_no_skips(
+    tmp_path: Path, options: tuple[str, ...], code: int
+) -> None:
+    source = "import pytest\ndef test_it(): pytest.skip('needs root')"
+    done = run(tmp_path, source, "-ra", *options)
+    assert done.returncode == code and "needs root" in done.stdout

@@ -50,6 +50,7 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(0)
 def test_random_simulations_detect_most_removals_of_a_safeguard(
     capsys: pytest.CaptureFixture[str],
