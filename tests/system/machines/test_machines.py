@@ -181,7 +181,7 @@ def test_cluster_survives_machine_crash_and_restart(carts: Machines) -> None:
     n2 = next(one for one in carts.status()["nodes"] if one["name"] == "n2")
     assert n2["address"].startswith(f"{host.address}:"), "n2 must restart on its own machine"
     assert n2["recovery"]["records"] > 0, "n2 must have recovered its data"
-    wait(lambda: carts.addresses_of_pool() == [ONE, TWO, THREE], 120, "the return of c2")
+    wait(lambda: carts.addresses_of_pool() == [ONE, TWO, THREE], MOVED_S, "the return of c2")
 
 
 @pytest.mark.timeout(900 + 2 * CUT_S)
