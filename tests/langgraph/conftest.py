@@ -1,4 +1,6 @@
-"""Clusters in a background thread and in virtual time. A module may use only one of the two."""
+"""Clusters in a background thread and in virtual time. The two must never run at once."""
+
+from contextlib import contextmanager
 
 import pytest
 
@@ -8,11 +10,17 @@ from tests.langgraph.harness import CLUSTER, can_vote, new_prefix, serving
 from tests.support.loopback import Threaded, run, until
 
 
-@pytest.fixture(scope="module")
-def address(tmp_path_factory):
-    with Threaded(tmp_path_factory.mktemp("nodes"), **CLUSTER) as threaded:
+@contextmanager
+def in_a_thread(folder):
+    with Threaded(folder, **CLUSTER) as threaded:
         threaded.run(until(lambda: can_vote(threaded.cluster)))
         yield {"address": threaded.address, "token": threaded.cluster.token, "timeout_s": 10}
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    with in_a_thread(tmp_path_factory.mktemp("nodes")) as found:
+        yield found
 
 
 @pytest.fixture(scope="module")

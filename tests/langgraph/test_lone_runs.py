@@ -17,9 +17,18 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
+import dynamo_ray
 from dynamo_ray.langgraph import ThreadMovedOnError
 from dynamo_ray.langgraph.activity import Activity
+from tests.langgraph.conftest import in_a_thread
 from tests.langgraph.harness import DURABILITIES, Log, chain, checkpoint_of, intercept, on, twin
+
+
+@pytest.fixture
+def client(tmp_path):
+    """A cluster for one test. A shared one would break when other tests switch to virtual time."""
+    with in_a_thread(tmp_path) as address, dynamo_ray.connect(**address) as connected:
+        yield connected
 
 
 @pytest.fixture
