@@ -13,7 +13,6 @@ from dynamo_ray.core.versions.deltas import state_in
 from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expired
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
-from dynamo_ray.storage.backed_up import PATH as BACKUPS
 from dynamo_ray.storage.checksummed import strip_checksum
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
@@ -26,7 +25,8 @@ from dynamo_ray.storage.log import NAME as SEGMENT_NAME
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import EARLIER, ENDED, REACHED, UNSYNCED, VOTED
 from dynamo_ray.storage.markers import FOLDER as EXACT
-from dynamo_ray.storage.old_disks.bookmarks import PATH as BOOKMARKS
+from dynamo_ray.storage.old_copies.backed_up import PATH as BACKUPS
+from dynamo_ray.storage.old_copies.bookmarks import PATH as BOOKMARKS
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.recovered import Recovery

@@ -28,7 +28,7 @@ from dynamo_ray.storage.frames import (
 )
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED
-from dynamo_ray.storage.old_disks.bookmarks import record_damage
+from dynamo_ray.storage.old_copies.bookmarks import record_damage
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX

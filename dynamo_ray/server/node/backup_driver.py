@@ -12,7 +12,7 @@ from dynamo_ray.core.repair.backed_up import NO_BACKUP, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.storage.backed_up import load_backed_up
+from dynamo_ray.storage.old_copies.backed_up import load_backed_up
 
 SAVE_EVERY_S = 1.0
 LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1

@@ -23,14 +23,14 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
-from dynamo_ray.storage.backed_up import save_backed_up
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
 from dynamo_ray.storage.markers import FOLDER, mark_legacy
-from dynamo_ray.storage.old_disks.bookmarks import PATH as BOOKMARKS
-from dynamo_ray.storage.old_disks.bookmarks import extent_of, load_bookmarks, save_bookmarks
-from dynamo_ray.storage.old_disks.verdicts import apply_verdict
+from dynamo_ray.storage.old_copies.backed_up import save_backed_up
+from dynamo_ray.storage.old_copies.bookmarks import PATH as BOOKMARKS
+from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
+from dynamo_ray.storage.old_copies.verdicts import apply_verdict
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts

@@ -11,7 +11,7 @@ from copy import deepcopy
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.sim.checkers.history import decode
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.storage.old_disks.bookmarks import load_bookmarks
+from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks
 
 
 class VolumeSnapshot:

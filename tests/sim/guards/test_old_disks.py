@@ -17,7 +17,7 @@ from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.faults.schedule import OLD_DISK
 from dynamo_ray.storage import repair
-from dynamo_ray.storage.old_disks import verdicts
+from dynamo_ray.storage.old_copies import verdicts
 from dynamo_ray.storage.recovery import Replay
 from tests.sim import old_disks as stories
 from tests.sim.guards.scenarios import STRICT, down

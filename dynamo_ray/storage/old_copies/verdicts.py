@@ -16,7 +16,8 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.log import NAME as SEGMENT
 from dynamo_ray.storage.markers import FOLDER, mark_voted
-from dynamo_ray.storage.old_disks.bookmarks import load_bookmarks, save_bookmarks
+from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
+from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.repair import take_snapshot
 from dynamo_ray.storage.store import Store
@@ -35,8 +36,12 @@ def apply_verdict(
         if verdict.is_old:
             _doubt_votes(disk, open_exact)
         if verdict.set_aside:
+            incarnation, backups = load_backed_up(disk)
+            is_complete = incarnation == store.identity.incarnation
             _set_aside(store, verdict.set_aside, options.now_ms, random8)
             disk.lock(LOCK)
+            if is_complete:  # or the new incarnation would look like one of an earlier release
+                save_backed_up(disk, store.identity.incarnation, backups)
         save_bookmarks(disk, replace(state, verdict=None))
     return verdict
 

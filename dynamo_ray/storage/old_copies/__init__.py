@@ -1,0 +1,1 @@
+"""The files that keep old disks and backups from reviving deleted keys."""
