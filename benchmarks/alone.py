@@ -139,9 +139,9 @@ def run_members(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
-def resident_bytes() -> int:
-    """Return the resident memory (RSS) of this process."""
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
+def resident_bytes(pid: int | str = "self") -> int:
+    """Return the resident memory (RSS) of a process, by default of this one."""
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 

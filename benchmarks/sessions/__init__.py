@@ -1,0 +1,1 @@
+"""Measures whether a node's memory follows the live data of a session store."""
