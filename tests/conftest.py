@@ -72,6 +72,18 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     return report
 
 
+@pytest.fixture
+def python_allocator() -> Iterator[None]:
+    """Make the C extension use Python's allocator, which a test can trace or cause to fail."""
+    from dynamo_ray.native import found
+
+    library = found()[0]
+    before = library is not None and library.use_slabs(False)
+    yield
+    if library is not None:
+        library.use_slabs(before)
+
+
 @pytest.fixture(scope="session")
 def rewrite(pytestconfig: pytest.Config) -> bool:
     return bool(pytestconfig.getoption("rewrite"))

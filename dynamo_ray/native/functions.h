@@ -39,6 +39,7 @@ PyObject *propose_tombstones(PyObject *module, PyObject *args);
 
 /* Each of these adds the types and functions of one file to the module, or returns -1. */
 int add_table(PyObject *module);
+int add_slabs(PyObject *module);
 int add_timers(PyObject *module);
 int add_node(PyObject *module);
 int add_coordinator(PyObject *module);

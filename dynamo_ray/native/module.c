@@ -62,7 +62,8 @@ static int assertions_are_active(void) {
 PyMODINIT_FUNC PyInit__compiled(void) {
     int (*const parts[])(PyObject *) = {add_node,   add_table,  add_coordinator,   add_results,
                                         add_sender, add_crc32,  add_inline_server, add_columns,
-                                        add_poller, add_cipher, add_sync_thread,   add_timers};
+                                        add_poller, add_cipher, add_sync_thread,   add_timers,
+                                        add_slabs};
     crc32_init();
     PyObject *result = timing_init() || !intern_names() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)

@@ -1,4 +1,4 @@
-"""Keeps malloc in a server process from returning large buffers to the operating system.
+"""Controls when malloc in a server process returns memory to the operating system.
 
 By default, glibc returns a large buffer as soon as it is freed. Copying the next large value then
 needs new pages, and takes over ten times as long. Client processes keep the default.
@@ -25,3 +25,9 @@ def keep_large_buffers() -> bool:
         return False
     is_set = libc.mallopt(M_MMAP_THRESHOLD, HEAP_BYTES)
     return bool(is_set and libc.mallopt(M_TRIM_THRESHOLD, KEPT_BYTES))
+
+
+def trim() -> None:
+    """Return the free pages inside glibc's heaps, of which it returns only the ends by itself."""
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(ctypes.c_size_t(0))

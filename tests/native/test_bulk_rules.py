@@ -109,6 +109,7 @@ def test_c_paxos_code_leaks_no_references() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("python_allocator")
 def test_failed_allocation_raises_memory_error_and_leaks_nothing() -> None:
     memory, rules = pytest.importorskip("_testcapi"), CompiledBulkRules(module())
 

@@ -57,6 +57,7 @@ def test_garbage_collection_timers_keep_their_deadlines_when_copied_from_python_
 
 
 @pytest.mark.parametrize("is_in_c, most_bytes", [(True, 110), (False, 450)])
+@pytest.mark.usefixtures("python_allocator")
 def test_expiry_timers_estimate_their_memory_use_closely(is_in_c, most_bytes) -> None:
     timers, count = module().Timers() if is_in_c else Timers(), 20_000
     tracemalloc.start()

@@ -465,6 +465,7 @@ def test_reply_is_delayed_until_the_values_in_it_are_logged() -> None:
 
 
 @compiled
+@pytest.mark.usefixtures("python_allocator")
 def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:
     """Each allocation fails in turn. Unfinished requests are undone and get no partial answer."""
     memory = pytest.importorskip("_testcapi")
@@ -548,6 +549,7 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
 
 
 @compiled
+@pytest.mark.usefixtures("python_allocator")
 def test_rolled_back_fast_path_request_leaks_no_memory() -> None:
     """The request is undone at its second key, which needs a new writer id."""
     node = Served(with_fast_path=True)

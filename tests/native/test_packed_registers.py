@@ -75,6 +75,7 @@ def check_round_trip(state: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", REGISTERS)
+@pytest.mark.usefixtures("python_allocator")
 def test_c_table_stores_paxos_state_compactly_and_reports_its_memory_use_accurately(
     name: str,
 ) -> None:

@@ -238,6 +238,7 @@ def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("native", ["0", "1"])
+@pytest.mark.usefixtures("python_allocator")
 def test_counted_memory_matches_the_memory_of_the_keys(
     monkeypatch: pytest.MonkeyPatch, native: str
 ) -> None:
@@ -260,6 +261,7 @@ def test_counted_memory_matches_the_memory_of_the_keys(
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("python_allocator")
 def test_table_frees_the_memory_of_deleted_keys() -> None:
     def emptied(how: Callable[[Map], Any]) -> Callable[[], Map]:
         def act() -> Map:
@@ -301,6 +303,7 @@ def test_table_holds_more_writer_ids_than_it_can_intern() -> None:
         assert few.__sizeof__() < beyond, "the freed numbers should be reused"
 
 
+@pytest.mark.usefixtures("python_allocator")
 def test_table_is_consistent_if_an_allocation_fails() -> None:
     memory = pytest.importorskip("_testcapi")
     state, long = simple(), simple(bytes(5000), writer=b"w" * 30)
@@ -325,6 +328,7 @@ def test_table_is_consistent_if_an_allocation_fails() -> None:
     assert failed > 5
 
 
+@pytest.mark.usefixtures("python_allocator")
 def test_table_takes_new_keys_after_a_failed_shrink() -> None:
     memory = pytest.importorskip("_testcapi")
     for size in (70, 100, 130, 300):

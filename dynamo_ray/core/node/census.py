@@ -80,7 +80,7 @@ def scan_states(states: Any, wall_ms: int) -> Tally:
     """Count a partition's eventually consistent keys that are deleted or expired at `wall_ms`."""
     if not isinstance(states, dict):
         step = _step(len(states) * TABLE_COST)
-        seen, dead = states.count_dead(wall_ms, step)
+        seen, dead, _ = states.count_dead(wall_ms, step)
         return Tally(dead * len(states) / max(1, seen), seen * TABLE_COST, step > 1)
     step = _step(len(states) * FILTER_COST)
     seen = len(range(0, len(states), step))

@@ -46,7 +46,8 @@ class MemoryUsage:
         self.bound = 0
         self.used = 0
         self.is_full = False
-        self._peak_estimate = 0
+        # The data for which the process has memory, and what it used beyond that data at its peak.
+        self._peak_estimate = self._overhead = 0
 
     @property
     def is_critical(self) -> bool:
@@ -68,7 +69,10 @@ class MemoryUsage:
         """
         if not self._peak_estimate:
             self._peak_estimate = resident  # memory needed only during startup will be reused
-        self._peak_estimate = max(self._peak_estimate, estimate)
+        # Memory that went back to the system is no longer there to be reused.
+        self._peak_estimate = min(self._peak_estimate, resident - self._overhead)
+        if estimate >= self._peak_estimate:
+            self._peak_estimate, self._overhead = estimate, max(0, resident - estimate)
         freed = self._peak_estimate - estimate
         self.bound, self.used = limit, max(estimate, resident - freed)
         threshold = limit * RESUME_RATIO if self.is_full else limit

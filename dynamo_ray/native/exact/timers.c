@@ -1,6 +1,7 @@
 #include "exact/timers.h"
 
 #include "functions.h"
+#include "table/slabs.h"
 
 typedef struct {
     size_t hash;
@@ -33,7 +34,7 @@ enum { MIN_CELLS = 4 };
 
 static Slice key_of(const Timer *timer) { return (Slice){timer->key, timer->key_size}; }
 
-static size_t timer_size(Slice key) { return (sizeof(Timer) + key.size + 15) & ~(size_t)15; }
+static size_t timer_size(Slice key) { return slab_item_size(sizeof(Timer) + key.size); }
 
 /* Return the key's cell, or the free cell where it belongs. */
 static Cell *probe(const Index *index, Key key) {
@@ -106,7 +107,7 @@ static Timer *find_or_add(Timers *self, Place place) {
     Slice key = place.key.bytes;
     Cell *found = probe(index, place.key);
     if (found->timer != NULL) return found->timer;
-    Timer *timer = PyMem_Malloc(timer_size(key));
+    Timer *timer = slab_alloc(timer_size(key));
     if (timer == NULL) return (Timer *)PyErr_NoMemory();
     *timer = (Timer){.key_size = (uint32_t)key.size, .partition = place.partition};
     memcpy(timer->key, key.ptr, key.size);
@@ -122,7 +123,7 @@ static void free_if_unused(Timers *self, Cell *found) {
     Index *index = &self->indexes[timer->partition];
     Cell *cells = index->cells;
     self->memory -= timer_size(key_of(timer));
-    PyMem_Free(timer);
+    slab_free(timer);
     /* Shift later cells back, so that linear probing still finds them. */
     size_t mask = index->cap - 1, gap = (size_t)(found - cells);
     for (size_t at = (gap + 1) & mask; cells[at].timer != NULL; at = (at + 1) & mask)
@@ -293,10 +294,32 @@ static PyObject *timers_pop_due(Timers *self, PyObject *args) {
     return due;
 }
 
+static void move_timer(Cell *cell, long long *budget) {
+    uintptr_t before = (uintptr_t)cell->timer;
+    Timer *timer = cell->timer = slab_move(cell->timer, budget);
+    if ((uintptr_t)timer != before && timer->link.next != NULL)
+        timer->link.previous->next = timer->link.next->previous = &timer->link;
+}
+
+/* Like a table's `defragment`. The cursor's high half is a partition, and its low half a cell. */
+static PyObject *timers_defragment(Timers *self, PyObject *args) {
+    unsigned long long cursor;
+    long long budget;
+    if (!PyArg_ParseTuple(args, "KL", &cursor, &budget)) return NULL;
+    for (; cursor >> 32 < self->index_count; cursor = (cursor | UINT32_MAX) + 1) {
+        const Index *index = &self->indexes[cursor >> 32];
+        for (; (uint32_t)cursor < index->cap; cursor++) {
+            if (budget <= 0) return Py_BuildValue("KL", cursor, budget);
+            move_timer(&index->cells[(uint32_t)cursor], &budget);
+        }
+    }
+    return Py_BuildValue("OL", Py_None, budget);
+}
+
 static void timers_dealloc(Timers *self) {
     for (size_t partition = 0; partition < self->index_count; partition++) {
         const Index *index = &self->indexes[partition];
-        for (size_t at = 0; at < index->cap; at++) PyMem_Free(index->cells[at].timer);
+        for (size_t at = 0; at < index->cap; at++) slab_free(index->cells[at].timer);
         PyMem_Free(index->cells);
     }
     for (size_t at = 0; at < self->bucket_count; at++) PyMem_Free(self->buckets[at]);
@@ -311,6 +334,7 @@ static PyMethodDef timers_methods[] = {
     {"stop_ttl", (PyCFunction)timers_stop_ttl, METH_O, NULL},
     {"schedule", (PyCFunction)timers_schedule, METH_VARARGS, NULL},
     {"unschedule", (PyCFunction)timers_unschedule, METH_O, NULL},
+    {"defragment", (PyCFunction)timers_defragment, METH_VARARGS, NULL},
     {"pop_due", (PyCFunction)timers_pop_due, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

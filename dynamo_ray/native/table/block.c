@@ -1,11 +1,14 @@
 #include "table/block.h"
 
+#include "table/slabs.h"
 #include "table/writer_ids.h"
 
-/* A block's `kind` is BOXED for a reference to a Python object, PACKED_DOT for a packed dot,
- * PACKED_REGISTER for a packed register, or else the version's kind (versions/state.h), with the
- * HAS_EXPIRY bit set if the version has an expiry. */
+/* A block's `kind` is BOXED for a reference to a Python object, VERBATIM for a state that follows
+ * its size of two bytes, PACKED_DOT for a packed dot, PACKED_REGISTER for a packed register, or
+ * else the version's kind (versions/state.h), with the HAS_EXPIRY bit set if the version has an
+ * expiry. */
 enum { BOXED = 3, KIND_MASK = 3, HAS_EXPIRY = 4, PACKED_DOT = 8, PACKED_REGISTER = 16 };
+enum { VERBATIM = 32, VERBATIM_HEAD = 2 };
 enum { MAX_PACKED_VALUE = 2048, EXPIRY_SIZE = 8 };
 
 struct Block {
@@ -62,7 +65,7 @@ static const uint8_t *after_key(const Block *block) {
 }
 
 static Block *alloc_block(Slice key, uint8_t kind, size_t rest) {
-    Block *block = PyMem_Malloc(sizeof(Block) + key.size + rest);
+    Block *block = slab_alloc(sizeof(Block) + key.size + rest);
     if (block == NULL) return (Block *)PyErr_NoMemory();
     block->kind = kind;
     write_u32(block->key_size, (uint32_t)key.size);
@@ -120,6 +123,16 @@ static Block *register_block(Slice key, Slice state, size_t head_size) {
     return block;
 }
 
+static Block *verbatim_block(Slice key, Slice state) {
+    Block *block = alloc_block(key, VERBATIM, VERBATIM_HEAD + state.size);
+    if (block == NULL) return NULL;
+    uint8_t *pos = block->key + key.size;
+    pos[0] = (uint8_t)(state.size >> 8);
+    pos[1] = (uint8_t)state.size;
+    if (state.size > 0) memcpy(pos + VERBATIM_HEAD, state.ptr, state.size);
+    return block;
+}
+
 Block *new_block(Slice key, Slice state, PyObject *object) {
     if (key.size > UINT32_MAX) {
         PyErr_SetString(PyExc_OverflowError, "a key must be smaller than 4 GiB");
@@ -137,6 +150,8 @@ Block *new_block(Slice key, Slice state, PyObject *object) {
     size_t head_size = register_head_size(state);
     if (head_size > 0 && state.size - head_size <= MAX_PACKED_VALUE)
         return register_block(key, state, head_size);
+    if (sizeof(Block) + key.size + VERBATIM_HEAD + state.size <= MAX_SLAB_ITEM)
+        return verbatim_block(key, state);
     object = object != NULL ? Py_NewRef(object) : to_bytes(state);
     if (object == NULL) return NULL;
     Block *block = alloc_block(key, BOXED, sizeof object);
@@ -149,6 +164,19 @@ static PyObject *boxed_object(const Block *block) {
     PyObject *object;
     memcpy(&object, after_key(block), sizeof object);
     return object;
+}
+
+static bool is_unpacked(const Block *block) {
+    return block->kind == BOXED || block->kind == VERBATIM;
+}
+
+static Slice unpacked_state(const Block *block) {
+    if (block->kind == BOXED) return slice_of(boxed_object(block));
+    return (Slice){after_key(block) + VERBATIM_HEAD, read_u16(after_key(block))};
+}
+
+static bool has_prefix(const Block *block) {
+    return !is_unpacked(block) && block->kind != PACKED_REGISTER;
 }
 
 static Packed load_packed(const Block *block) {
@@ -166,6 +194,7 @@ static PackedRegister load_register(const Block *block) {
 static size_t block_size(const Block *block) {
     size_t head = sizeof(Block) + read_u32(block->key_size);
     if (block->kind == BOXED) return head + sizeof(PyObject *);
+    if (block->kind == VERBATIM) return head + VERBATIM_HEAD + unpacked_state(block).size;
     if (block->kind == PACKED_DOT) return head + sizeof(PackedDot);
     if (block->kind == PACKED_REGISTER) {
         PackedRegister packed = load_register(block);
@@ -181,18 +210,18 @@ static uint16_t prefix_of(const Block *block) { return read_u16(after_key(block)
 
 Block *copy_block(const Block *block) {
     size_t size = block_size(block);
-    Block *copy = PyMem_Malloc(size);
+    Block *copy = slab_alloc(size);
     if (copy == NULL) return (Block *)PyErr_NoMemory();
     memcpy(copy, block, size);
     if (block->kind == BOXED) Py_INCREF(boxed_object(block));
-    else if (block->kind != PACKED_REGISTER) retain_prefix(prefix_of(block));
+    else if (has_prefix(block)) retain_prefix(prefix_of(block));
     return copy;
 }
 
 void free_block(Block *block) {
     if (block->kind == BOXED) Py_DECREF(boxed_object(block));
-    else if (block->kind != PACKED_REGISTER) release_prefix(prefix_of(block));
-    PyMem_Free(block);
+    else if (has_prefix(block)) release_prefix(prefix_of(block));
+    slab_free(block);
 }
 
 Slice block_key(const Block *block) { return (Slice){block->key, read_u32(block->key_size)}; }
@@ -229,13 +258,12 @@ void read_state(const Block *block, StateView *view) {
         read_dot(block, view);
         return;
     }
-    if (block->kind == BOXED) {
-        PyObject *object = boxed_object(block);
-        size_t size = (size_t)PyBytes_GET_SIZE(object);
-        view->head = (const uint8_t *)PyBytes_AS_STRING(object);
-        view->head_size = size < PAYLOAD_AT ? size : PAYLOAD_AT;
+    if (is_unpacked(block)) {
+        Slice state = unpacked_state(block);
+        view->head = state.ptr;
+        view->head_size = state.size < PAYLOAD_AT ? state.size : PAYLOAD_AT;
         view->rest = view->head + view->head_size;
-        view->rest_size = size - view->head_size;
+        view->rest_size = state.size - view->head_size;
         return;
     }
     Packed packed = load_packed(block);
@@ -262,7 +290,7 @@ void read_state(const Block *block, StateView *view) {
 }
 
 Slice block_put_id(const Block *block) {
-    if (block->kind == BOXED || block->kind == PACKED_DOT || block->kind == PACKED_REGISTER)
+    if (is_unpacked(block) || block->kind == PACKED_DOT || block->kind == PACKED_REGISTER)
         return (Slice){NULL, 0};
     return (Slice){after_key(block) + offsetof(Packed, put_id), sizeof((Packed *)NULL)->put_id};
 }
@@ -271,9 +299,7 @@ uint64_t block_end_ms(const Block *block) {
     if (block->kind == VALUE || block->kind == PACKED_DOT || block->kind == PACKED_REGISTER)
         return NO_END;
     if (block->kind == (VALUE | HAS_EXPIRY)) return read_u64(after_key(block) + sizeof(Packed));
-    if (block->kind != BOXED) return 0;
-    PyObject *object = boxed_object(block);
-    return state_end_ms(slice_of(object));
+    return is_unpacked(block) ? state_end_ms(unpacked_state(block)) : 0;
 }
 
 PyObject *key_object(const Block *block) { return to_bytes(block_key(block)); }
@@ -291,7 +317,7 @@ PyObject *state_object(const Block *block) {
 
 size_t block_data_size(const Block *block) {
     size_t key = read_u32(block->key_size);
-    if (block->kind == BOXED) return key + (size_t)PyBytes_GET_SIZE(boxed_object(block));
+    if (is_unpacked(block)) return key + unpacked_state(block).size;
     if (block->kind == PACKED_DOT) return key + DOT_SIZE;
     if (block->kind == PACKED_REGISTER)
         return key + load_register(block).head_size + load_register(block).value_size;
@@ -305,5 +331,5 @@ size_t block_memory(const Block *block) {
     size_t object = block->kind != BOXED
                         ? 0
                         : sizeof(PyBytesObject) + (size_t)PyBytes_GET_SIZE(boxed_object(block));
-    return alloc_size(block_size(block)) + (object ? alloc_size(object) : 0);
+    return slab_item_size(block_size(block)) + (object ? alloc_size(object) : 0);
 }

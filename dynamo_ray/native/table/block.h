@@ -5,8 +5,8 @@
  * A state with one writer and one version is packed to save memory: the writer id's prefix becomes
  * a small number, leading zero bytes are dropped, and the expiry is omitted if unset. Blocks that
  * map a put id to a dot pack the dot in the same way. The register of an exact key has its own
- * packing (register_heads.h). Any other state, or a large one, is stored as a reference to a Python
- * bytes object, so reading it needs no copy.
+ * packing (register_heads.h). Any other state is stored as it is. If it is too large for a slab
+ * (slabs.h), the block refers to a Python bytes object instead, so reading it needs no copy.
  *
  * Reading a block always returns exactly the bytes that were stored. */
 #pragma once
@@ -17,9 +17,9 @@
 typedef struct Block Block;
 
 /* A state read from a block, as two byte ranges: `head` followed by `rest`. It is valid until the
- * block is freed. Do not copy the struct, because `head` may point into `unpacked`. A simple
- * state or a packed register is split before its value. Any other state is contiguous, so all of it
- * can be read from `head`. */
+ * block is freed or moved. Do not copy the struct, because `head` may point into `unpacked`. A
+ * simple state or a packed register is split before its value. Any other state is contiguous, so
+ * all of it can be read from `head`. */
 typedef struct {
     const uint8_t *head, *rest;
     size_t head_size, rest_size;

@@ -4,6 +4,7 @@
 #include "functions.h"
 #include "table/listing.h"
 #include "table/order.h"
+#include "table/slabs.h"
 
 typedef enum { KEYS, VALUES, ITEMS } ViewKind;
 
@@ -300,7 +301,7 @@ static PyObject *table_count_dead(Table *table, PyObject *args) {
     enum { PREFETCH = 16 };
     long long wall_ms;
     int step;
-    size_t seen = 0, dead = 0;
+    size_t seen = 0, dead = 0, memory = 0;
     if (!PyArg_ParseTuple(args, "Li", &wall_ms, &step)) return NULL;
     if (step < 1) return PyErr_Format(PyExc_ValueError, "the step must be positive, not %d", step);
     uint64_t now = wall_ms > 0 ? (uint64_t)wall_ms : 0, ahead = (uint64_t)step * PREFETCH;
@@ -308,9 +309,22 @@ static PyObject *table_count_dead(Table *table, PyObject *args) {
         if (idx + ahead < table->used) __builtin_prefetch(table->blocks[idx + ahead]);
         if (table->blocks[idx] == NULL) continue;
         seen++;
-        dead += block_end_ms(table->blocks[idx]) <= now;
+        if (block_end_ms(table->blocks[idx]) > now) continue;
+        dead++;
+        memory += block_memory(table->blocks[idx]);
     }
-    return Py_BuildValue("nn", (Py_ssize_t)seen, (Py_ssize_t)dead);
+    return Py_BuildValue("nnn", (Py_ssize_t)seen, (Py_ssize_t)dead, (Py_ssize_t)memory);
+}
+
+static PyObject *table_defragment(Table *table, PyObject *args) {
+    unsigned long long idx;
+    long long budget;
+    if (!PyArg_ParseTuple(args, "KL", &idx, &budget)) return NULL;
+    for (; idx < table->used; idx++) {
+        if (budget <= 0) return Py_BuildValue("KL", idx, budget);
+        table->blocks[idx] = slab_move(table->blocks[idx], &budget);
+    }
+    return Py_BuildValue("OL", Py_None, budget);
 }
 
 static int table_init(Table *table, PyObject *args, PyObject *kwargs) {
@@ -356,7 +370,10 @@ static PyMethodDef table_methods[] = {
      "keys that start with `prefix` and sort after `after`, in key order."},
     {"count_dead", (PyCFunction)table_count_dead, METH_VARARGS,
      "count_dead(wall_ms, step): look at every step-th key. Return (keys seen, those without a "
-     "value at that time)."},
+     "value at that time, the memory of their blocks)."},
+    {"defragment", (PyCFunction)table_defragment, METH_VARARGS,
+     "defragment(cursor, budget): move blocks out of the slabs that are being drained. Return (the "
+     "next cursor or None at the end, the rest of the budget)."},
     {"__sizeof__", (PyCFunction)table_sizeof, METH_NOARGS, "Return the memory used, in bytes."},
     {NULL, NULL, 0, NULL},
 };
@@ -364,6 +381,9 @@ static PyMethodDef table_methods[] = {
 static PyMemberDef table_members[] = {
     {"content", T_PYSSIZET, offsetof(Table, content), READONLY,
      "The bytes of all keys and states."},
+    {"memory", T_PYSSIZET, offsetof(Table, memory), READONLY, "The memory of all blocks."},
+    {"tombstone_memory", T_PYSSIZET, offsetof(Table, tombstone_memory), READONLY,
+     "The memory of the blocks of keys without a value."},
     {"tombstones", T_UINT, offsetof(Table, tombstones), READONLY,
      "The number of keys without a value."},
     {"expiring", T_UINT, offsetof(Table, expiring), READONLY,

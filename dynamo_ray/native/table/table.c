@@ -103,7 +103,7 @@ static bool ensure_cap(Table *table) {
 
 /* Shrink the table if most of its keys were removed. A failed allocation is harmless here. */
 static void maybe_shrink(Table *table) {
-    if (table->count >= table->used / 4 || table->used < SHRINK_MIN) return;
+    if (table->count >= table->cap / 4 || table->cap < SHRINK_MIN) return;
     uint8_t bits = table->bits;
     while (bits > MIN_BITS && table->count < ((uint32_t)1 << bits) / 4) bits--;
     if (rebuild(table, bits)) resize(table, table->used + table->used / 4 + MIN_CAP);
@@ -113,14 +113,18 @@ static void add_usage(Table *table, const Block *block) {
     uint64_t end = block_end_ms(block);
     if (end != NO_END) ++*(end ? &table->expiring : &table->tombstones);
     table->content += block_data_size(block);
-    table->memory += block_memory(block);
+    size_t memory = block_memory(block);
+    table->memory += memory;
+    if (end == 0) table->tombstone_memory += memory;
 }
 
 static void sub_usage(Table *table, const Block *block) {
     uint64_t end = block_end_ms(block);
     if (end != NO_END) --*(end ? &table->expiring : &table->tombstones);
     table->content -= block_data_size(block);
-    table->memory -= block_memory(block);
+    size_t memory = block_memory(block);
+    table->memory -= memory;
+    if (end == 0) table->tombstone_memory -= memory;
 }
 
 Block *replace_block(Table *table, Block **entry, Block *block) {
@@ -192,7 +196,7 @@ void clear_table(Table *table) {
     table->index = table->hashes = NULL;
     table->blocks = NULL;
     table->count = table->used = table->cap = table->bits = 0;
-    table->content = table->memory = 0;
+    table->content = table->memory = table->tombstone_memory = 0;
     table->tombstones = table->expiring = 0;
     table->compactions++;
     order_clear(table);

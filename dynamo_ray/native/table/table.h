@@ -17,6 +17,7 @@ typedef struct {
     uint32_t tombstones, expiring; /* keys without a value; keys whose values all have an expiry */
     uint8_t bits;                  /* the index has 1 << bits cells, or none if `bits` is 0 */
     size_t content, memory;        /* total size of keys and states; memory used by blocks */
+    size_t tombstone_memory;       /* the part of `memory` for keys without a value */
     struct Run **runs;             /* the sorted index for range queries (order.h) */
     uint32_t run_count, run_cap;
     uint32_t sorted_end; /* all positions below this one are in the sorted index */

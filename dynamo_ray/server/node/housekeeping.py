@@ -1,4 +1,4 @@
-"""Monitors a storage node's memory and disk usage, takes snapshots, and truncates the log."""
+"""Monitors a storage node's memory and disk usage, returns freed memory, and takes snapshots."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Any
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.space import for_admission, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
+from dynamo_ray.native import module
 from dynamo_ray.server.host import MemoryBudget, resident
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.reclaiming import Defragmenter, HeapTrimmer
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.snapshots import SnapshotScheduler
 
@@ -27,6 +29,8 @@ class Housekeeping:
         self._member, self._node, self._storage, self._writer = member, log.node, log.storage, log
         self._registers, self._budget = registers, budget
         self._trend = Trend()
+        self._defragmenter = Defragmenter(library, self._holders) if (library := module()) else None
+        self._trimmer = HeapTrimmer()
         self._now_s = self._next_check_s = 0.0
         self._trusted_bytes = 0
         self._logged_shortage = ""
@@ -44,9 +48,14 @@ class Housekeeping:
         self._trusted_bytes -= size
         if self._trusted_bytes < 0:
             self._next_check_s = 0.0
-            self.on_tick(asyncio.get_running_loop().time())
+            self._check_if_due(asyncio.get_running_loop().time())
 
     def on_tick(self, now_s: float) -> None:
+        if self._defragmenter is not None:
+            self._defragmenter.on_tick(now_s)
+        self._check_if_due(now_s)
+
+    def _check_if_due(self, now_s: float) -> None:
         if now_s >= self._next_check_s or not self._node.admission.has_capacity:
             self.check_usage(now_s)
         self._snapshots.start_if_due(self._storage, self._storage.needs_truncation)
@@ -56,7 +65,9 @@ class Housekeeping:
         admission = self._node.admission
         replica, nodes = self._node.replica, self._nodes_on_host()
         count = estimate_memory(replica, self._node.exact) + self._budget.own
-        admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
+        taken = resident()
+        admission.memory.on_sample(count, taken, self._budget.bound(nodes))
+        self._trimmer.on_sample(now_s, count, taken)
         replica.puts.limit(admission.memory.max_put_ids)
         held = snapshot_bytes(replica.maps, replica.queue.held)
         exact = self._registers.measure(nodes, held)
@@ -104,6 +115,11 @@ class Housekeeping:
             report["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
             report["disk"]["missing"] = space.missing
         return report
+
+    def _holders(self) -> list[Any]:
+        replica, exact = self._node.replica, self._node.exact
+        of_exact = [] if exact is None else [*exact.registers.maps, exact.acceptor.timers]
+        return [*replica.maps, *replica.puts.generations, *of_exact]
 
     def _shortage_message(self, resource: str) -> str:
         if not resource:

@@ -32,6 +32,7 @@ async def small_cluster(folder: Path) -> AsyncIterator[Loopback]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("ttl_s", [None, 1000])
+@pytest.mark.usefixtures("python_allocator")
 def test_memory_estimate_for_linearizable_keys_is_close_to_their_real_usage(
     tmp_path: Path, monkeypatch, ttl_s
 ) -> None:
