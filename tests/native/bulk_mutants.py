@@ -304,6 +304,7 @@ def build_rules(folder: Path, mutants: Sequence[Mutant] = ()) -> Any:
     for file in files:
         (folder / "exact" / file).write_text("extern long mutant;\n" + mutated(file, mutants))
     units = ["rules.c", *(f"exact/{file}" for file in files if file.endswith(".c"))]
+    units.append(str(NATIVE / "table/slabs.c"))
     (folder / "formats.h").write_text(sources.formats_header())
     (folder / "rules.c").write_text(MODULE)
     flags = ["-O0", "-DNDEBUG", "-shared", "-fPIC", "-fvisibility=hidden"]
