@@ -48,6 +48,8 @@ RAY_SETTINGS = {
     "RAY_health_check_timeout_ms": "600000",
     "RAY_timeout_ms_task_wait_for_death_info": "100",
     "RAY_core_worker_internal_heartbeat_ms": "100",
+    # By default, each of Ray's processes logs kilobytes of statistics a minute, without rotation.
+    "RAY_event_stats_print_interval_ms": "86400000",
     "RAY_USAGE_STATS_ENABLED": "0",
 }
 # Ray replaces 127.0.0.1 with the machine's own address, except with this setting, which is meant
