@@ -85,7 +85,7 @@ class Levels:
     """Tracks which features each storage node's release supports (its feature level)."""
 
     def __init__(self) -> None:
-        self._from_status: dict[tuple[NodeId, bytes], int] = {}
+        self._from_status: dict[NodeId, dict[bytes, int]] = {}  # for one incarnation each
         # Requests and ticks ask for levels, so they are grouped only when the records change.
         self._records: object = None
         self._groups: dict[int, list[MemberRecord]] = {}
@@ -94,7 +94,7 @@ class Levels:
         return list(self._by_level(view).get(0, ()))
 
     def on_status(self, record: MemberRecord, status: Mapping[str, object]) -> None:
-        self._from_status[record.member, record.incarnation] = level_from_status(status)
+        self._from_status[record.member] = {record.incarnation: level_from_status(status)}
         self._records = None
 
     def all_support(self, level: int, view: View, nodes: Iterable[NodeId]) -> bool:
@@ -110,6 +110,6 @@ class Levels:
         if view.records is not self._records:
             self._records, self._groups = view.records, {}
             for record in view.nodes().values():
-                inferred = self._from_status.get((record.member, record.incarnation), 0)
+                inferred = self._from_status.get(record.member, {}).get(record.incarnation, 0)
                 self._groups.setdefault(published_level(record) or inferred, []).append(record)
         return self._groups

@@ -87,13 +87,18 @@ class Hints:
                     self.remove(owner, key)
 
     def remove(self, owner: bytes, key: bytes) -> None:
-        self._for_owner.get(owner, {}).pop(key, None)
+        keys = self._for_owner.get(owner, {})
+        if keys.pop(key, None) is not None and not keys:
+            del self._for_owner[owner]
         left = [one for one in owners_in(self.of(key)) if one != owner]
         if left:
             self.of_key[key] = b"".join(left)
         elif self.of_key.pop(key, None) is not None:
             self._bytes -= self._sizes.pop(key, 0)
             assert self._bytes >= 0
+            if not self.of_key:  # frees the dicts' tables, which deletions do not shrink
+                self.of_key.clear()
+                self._sizes.clear()
 
     def postpone(self, owner: bytes, key: bytes) -> None:
         """Move a hint to the end of its owner's queue, so that busy keys do not block others."""

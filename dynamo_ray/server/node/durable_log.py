@@ -149,7 +149,12 @@ class DurableLog:
         if self.is_snapshot_overdue or (space is not None and space.wants_snapshot):
             return True
         is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
-        return is_long and runtime.monotonic() - self._snapshot_at >= self._min_gap_s
+        # After a mass delete, the last snapshot mostly holds keys that are gone.
+        has_shrunk = space is not None and space.replaced > 2 * space.held + SNAPSHOT_BYTES
+        is_outdated = has_shrunk and self.store.position > self._covered_to
+        return (
+            is_long or is_outdated
+        ) and runtime.monotonic() - self._snapshot_at >= self._min_gap_s
 
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""

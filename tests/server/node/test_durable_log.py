@@ -7,6 +7,7 @@ import pytest
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import Persist
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
@@ -114,6 +115,13 @@ def test_incarnations_increase_across_power_losses_although_the_clock_goes_back(
     before = machine.log.new_incarnation(1 << 44)
     machine.restart_after_power_loss()
     assert machine.incarnation > before
+
+
+def test_snapshot_is_due_once_most_keys_of_the_last_one_are_gone(machine):
+    machine.append(b"a")
+    machine.now += CONFIG.settings.times.snapshot_s / 2
+    spaces = (DiskSpace(10**12, 10**12, held, 0, 0, replaced=10**9) for held in (10**9, 10**8))
+    assert list(map(machine.log.wants_snapshot, spaces)) == [False, True]
 
 
 def test_snapshot_replaces_the_log_and_is_not_repeated_without_new_records(machine):
