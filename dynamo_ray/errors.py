@@ -57,10 +57,12 @@ class ClusterFullError(UnavailableError):
 
     def __init__(self, required: int, alive: int, text: str = "") -> None:
         super().__init__(required, alive, text)
-        reason = text or "the nodes' memory is full"
-        self.args = (
-            f"{reason}; nothing was applied: delete keys, add nodes, or give the nodes more memory",
+        reason, _, advice = (text or "the nodes' memory is full").partition("; ")
+        advice = advice or (
+            "delete keys or add nodes, unless `dynamo-ray status` shows that deleted and expired"
+            " keys take the memory"
         )
+        self.args = (f"{reason}; nothing was applied: {advice}",)
 
 
 class RestoreStoppedError(UnavailableError):

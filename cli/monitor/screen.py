@@ -70,6 +70,7 @@ TABLE_COLUMNS = (
     TableColumn("KEPT", 7, "hints"),
     TableColumn("FSYNC", 7, "fsync_s", latency),
     TableColumn("DISK", 5, "disk", "{:.0%}".format),
+    TableColumn("DEAD", 8, "dead", size),
 )
 MIN_COLUMNS = 2
 

@@ -137,9 +137,11 @@ def _encrypted(known: Status) -> str:
 def _table(nodes: Sequence[NodeStatus]) -> list[str]:
     unused = set() if any(node.machine for node in nodes) else {"MACHINE"}
     unused |= set() if have_exact(nodes) else {"EXACT"}
+    unused |= set() if any("dead" in node.memory for node in nodes) else {"LIVE", "DEAD"}
     heads = [one for one in COLUMNS if one not in unused]
     rows = [[_cell(node, name) for name in heads] for node in nodes]
     spare = ["HOLD", "PID", "ZONE"] if any(node.zone for node in nodes) else ["ZONE", "HOLD", "PID"]
+    spare += ["BYTES", "LOG"] if "LIVE" in heads else []
     spare += ["EXACT"] if "EXACT" in heads else []
     right = [at for at, name in enumerate(heads) if name in NUMBERS]
     return render.table(heads, rows, right, list(map(heads.index, spare)))
@@ -151,6 +153,10 @@ def _cell(node: NodeStatus, name: str) -> str:
 
 def _count(keys: int | None, is_estimate: bool | None) -> str:
     return f"{'~' if is_estimate else ''}{keys or 0:,}"
+
+
+def _memory(node: NodeStatus, part: str) -> str:
+    return render.size(node.memory[part]) if part in node.memory else "-"
 
 
 def _hints(node: NodeStatus) -> str:
@@ -167,10 +173,12 @@ COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
     "EXACT": lambda node: _count(
         node.exact.get("live_keys"), node.exact.get("live_keys_estimated")
     ),
+    "LIVE": lambda node: _memory(node, "live"),
+    "DEAD": lambda node: _memory(node, "dead"),
     "LOG": lambda node: render.size(node.log_bytes),
     "HINTS": _hints,
     "HOLD": lambda node: f"{node.longest_hold_ms:.0f} ms",
     "PID": lambda node: str(node.pid),
     "ADDRESS": lambda node: node.address or "-",
 }
-NUMBERS = frozenset({"KEYS", "BYTES", "EXACT", "LOG", "HINTS", "HOLD", "PID"})
+NUMBERS = frozenset({"KEYS", "BYTES", "EXACT", "LIVE", "DEAD", "LOG", "HINTS", "HOLD", "PID"})

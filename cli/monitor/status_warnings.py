@@ -19,6 +19,7 @@ def have_exact(nodes: Sequence[NodeStatus]) -> bool:
 
 def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
+    from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice
 
     remarks = []
     for node in known.nodes:
@@ -26,7 +27,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
             why = why_down(known, node)
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
-        remarks += _resource_warnings(node)
+        remarks += _resource_warnings(node, room_advice(known, node))
         if lacking := node.exact.get("without_votes", 0):
             remarks.append(
                 f"{node.name} does not vote on exact keys of {lacking:,} partitions yet: it copies "
@@ -48,7 +49,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     waiting = sum(sum(node.hints.values()) for node in known.nodes)
     if waiting:
         remarks.append(f"{waiting:,} hints wait to be handed to their owners")
-    remarks += _advice(known)
+    remarks += [*clock_advice(known), *grace_advice(known), *_advice(known)]
     lanes = [(node.name, node.lane) for node in known.nodes]
     lanes += [(one["name"], one.get("lane", "")) for one in known.coordinators]
     if slow := [name for name, lane in lanes if lane == "Python"]:
@@ -119,16 +120,16 @@ def _describe_disk(disk: dict[str, Any]) -> str:
     return f"{what}; its log cannot be written, though there is room: check the disk"
 
 
-def _resource_warnings(node: NodeStatus) -> Iterator[str]:
+def _resource_warnings(node: NodeStatus, how: str) -> Iterator[str]:
     if node.state == "read-only":
         yield f"{node.name} takes no writes: {_describe_disk(node.disk)}"
     memory = node.memory
     if memory.get("is_nearly_full"):
         used, limit = render.size(memory["used"]), render.size(memory["bound"])
         text = f"{node.name} has {used} of {limit} of memory in use"
-        advice = "and nothing is evicted: delete keys, or add nodes"
+        advice = f"and nothing is evicted: {how}"
         if node.state == "full":
-            yield f"{text} and takes no new data: delete keys, or add nodes"
+            yield f"{text} and takes no new data: {how}"
         elif memory.get("lasts_s") is None:
             yield f"{text}; when it is full it takes no new data, {advice}"
         else:

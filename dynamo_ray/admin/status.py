@@ -22,6 +22,7 @@ from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
 from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.node.dead_data import split_of
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
@@ -72,6 +73,8 @@ class NodeStatus:
     live_keys: int = 0  # unlike `keys`, without deleted and expired keys
     live_keys_estimated: bool = False
     fast_path: bool = False  # whether the node reports that it uses the C extension
+    clock_offset_s: float | None = None  # its machine's clock minus the cluster's time
+    garbage: dict[str, int] = field(default_factory=dict)
 
     @property
     def answers_reads(self) -> bool:
@@ -109,6 +112,7 @@ class Status:
     # The numbers of partitions whose copies share a "machine", or only a "zone", without need.
     crowded: dict[str, int] = field(default_factory=dict)
     following: FollowingStatus = field(default_factory=FollowingStatus)
+    grace_s: float = 0.0  # the setting `times.grace_s`
 
     @property
     def placement_problems(self) -> list[str]:
@@ -187,6 +191,7 @@ def status_from(
     for record in serving(placement.view):
         answer = known.get(record.name) or {"state": "down"}
         one = {"name": record.name, "address": f"{record.host}:{record.port}", **answer}
+        one.setdefault("machine", record.machine)
         one.pop("metrics", None)
         one.pop("following", None)
         coordinators.append({**one, **_fast_path(answer), "state": answer.get("state", "up")})
@@ -204,6 +209,7 @@ def status_from(
         redis_status(coordinators),
         {place: len(some) for place, some in crowding(placement.ring)._asdict().items() if some},
         following_status(answers),
+        settings.times.grace_s,
     )
     return status, metrics
 
@@ -225,6 +231,7 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
     own = _with_live_keys(own)
     if "exact" in own:
         own["exact"] = _with_live_keys(own["exact"])
+    own["memory"] = own.get("memory", {}) | split_of(own)
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
     return NodeStatus(name, state, zone, machine=machine, **reported | _fast_path(own))

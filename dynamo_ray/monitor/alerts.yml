@@ -134,14 +134,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has more than 80 % of its memory in use"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
       - alert: DynamoMemoryFullSoon
         expr: predict_linear(dynamo_memory_used_bytes[10m], 3600) > dynamo_memory_bound_bytes and dynamo_memory_used_bytes > 0.5 * dynamo_memory_bound_bytes
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+      - alert: DynamoClockDiffers
+        expr: max by (cluster, machine) (abs(dynamo_clock_offset_seconds)) > 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The clock of machine {{ $labels.machine }} differs from the time of cluster {{ $labels.cluster }} by {{ $value | humanizeDuration }}"
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: check the machine's time service (NTP)."
       - alert: DynamoCertificateEnds
         expr: dynamo_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}

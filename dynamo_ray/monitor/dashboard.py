@@ -155,6 +155,8 @@ _MEMBERS = (
         },
         "percentunit",
     ),
+    Panel("Memory of live keys", _gauge("dynamo_memory_live_bytes"), "decbytes"),
+    Panel("Memory of deleted and expired keys", _gauge("dynamo_memory_dead_bytes"), "decbytes"),
     Panel("Free disk", _gauge("dynamo_disk_free_bytes"), "decbytes"),
     Panel(
         "Hints stored and delivered",

@@ -9,6 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice, wrong_clocks
 from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
 from dynamo_ray.monitor.healing import hints_by_owner, without_votes
@@ -108,6 +109,8 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
         yield "the Redis port has a problem" if redis.urls else "Redis clients cannot connect"
     if names := [node.name for node in _low_on_memory(history.now.status) if node.state != "full"]:
         yield f"{join_names(names)} {'has' if len(names) == 1 else 'have'} little memory left"
+    if machines := list(wrong_clocks(history.now.status)):
+        yield f"the time is wrong on {join_names(machines)}"
 
 
 def _low_on_memory(status: Status) -> list[NodeStatus]:
@@ -120,7 +123,8 @@ def _memory_advice(status: Status) -> Iterator[str]:
     if left_s and min(left_s) > 0:
         yield f"At this growth, the memory lasts {duration(min(left_s))}."
     if low:
-        yield "A full node refuses new data and evicts nothing: delete keys, or add nodes."
+        fullest = max(low, key=lambda node: node.state == "full")
+        yield f"A full node refuses new data and evicts nothing: {room_advice(status, fullest)}."
 
 
 def _votes_advice(sample: Sample) -> Iterator[str]:
@@ -190,7 +194,8 @@ def _repair_phrase(history: History, status: Status) -> str:
 
 def _details(history: History, sample: Sample) -> Iterator[str]:
     status = sample.status
-    yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
+    problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
+    yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
     yield from _memory_advice(status)

@@ -15,6 +15,7 @@ from typing import Any
 from dynamo_ray.admin.status import Metrics, NodeStatus, Status
 from dynamo_ray.core.metrics.families import COUNTER, FAMILIES, GAUGE, HISTOGRAM, Family, Rows
 from dynamo_ray.core.metrics.histogram import BOUNDS
+from dynamo_ray.monitor.advice import machine_of
 
 CLUSTER = ""  # the member name for cluster-wide metrics
 Owners = tuple[tuple[str, ...], ...]
@@ -84,6 +85,11 @@ def _plain(name: str, about: str, path: str) -> _Getters:
     return {Family(name, kind, about): of}
 
 
+def _clock_offset(member: dict[str, Any]) -> Rows | None:
+    offset_s = member.get("clock_offset_s")
+    return None if offset_s is None else [[machine_of(member), offset_s]]
+
+
 _OF_NODES: _Getters = {
     **_plain("dynamo_keys", "Keys stored, including tombstones and hinted copies", "keys"),
     **_plain("dynamo_live_keys", "Keys that are neither deleted nor expired", "live_keys"),
@@ -131,6 +137,16 @@ _OF_NODES: _Getters = {
     Family(
         "dynamo_memory_bound_bytes", GAUGE, "Memory limit, above which the node refuses new data"
     ): lambda node: node["memory"].get("bound") or None,
+    **_plain("dynamo_memory_live_bytes", "Memory of keys that have a value", "memory.live"),
+    **_plain("dynamo_memory_dead_bytes", "Memory of deleted and expired keys", "memory.dead"),
+    **_plain(
+        "dynamo_removed_keys_total", "Deleted and expired ordinary keys removed", "garbage.removed"
+    ),
+    **_plain(
+        "dynamo_keys_kept_for_backups",
+        "Dead keys that wait for times.grace_s, because a backup may contain them",
+        "garbage.kept_for_backups",
+    ),
     **_plain("dynamo_disk_free_bytes", "Free space on the data disk", "disk.free"),
     **_plain("dynamo_disk_total_bytes", "Size of the data disk", "disk.total"),
     **_plain(
@@ -154,11 +170,19 @@ _OF_COORDINATORS: _Getters = {
         "late_replies",
     ),
 }
-_OF_MEMBERS = _plain(
-    "dynamo_certificate_expiry_timestamp_seconds",
-    "Expiry of the member's certificate, in seconds since 1970",
-    "tls.expires",
-)
+_OF_MEMBERS: _Getters = {
+    **_plain(
+        "dynamo_certificate_expiry_timestamp_seconds",
+        "Expiry of the member's certificate, in seconds since 1970",
+        "tls.expires",
+    ),
+    Family(
+        "dynamo_clock_offset_seconds",
+        GAUGE,
+        "The machine's clock minus the cluster's time; 0 within half a second",
+        ("machine",),
+    ): _clock_offset,
+}
 _OF_CLUSTER: _Getters = {
     Family(
         "dynamo_partitions", GAUGE, "Partitions by how many of their owners are up", ("copies_up",)

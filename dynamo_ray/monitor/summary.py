@@ -66,6 +66,8 @@ class MemberRow:
     machine: str = ""
     odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
     keys_estimated: bool = False
+    live: int | None = None  # bytes of memory
+    dead: int | None = None
     label: str = ""  # shown instead of the state "up", such as "drained"
 
 
@@ -254,6 +256,8 @@ def _storage_fields(node: NodeStatus) -> dict[str, Any]:
         "keys_estimated": node.live_keys_estimated,
         "bytes": node.bytes,
         "memory": memory["used"] / memory["bound"] if memory.get("bound") else None,
+        "live": memory.get("live"),
+        "dead": memory.get("dead"),
         "disk": 1 - disk["free"] / disk["total"] if disk.get("total") else None,
         "hints": sum(node.hints.values()),
     }

@@ -159,6 +159,21 @@ tests:
             exp_annotations:
               summary: "The members of cluster c run 2 different releases; finish the upgrade"
               runbook: "docs/operating/troubleshooting.md, section Upgrades."
+  - name: the clock of m2, with two members, falls behind
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_clock_offset_seconds{cluster="c",member="n1",machine="m1"}', values: '0x10'}
+      - {series: 'dynamo_clock_offset_seconds{cluster="c",member="n2",machine="m2"}', values: '0x4 -90x5'}
+      - {series: 'dynamo_clock_offset_seconds{cluster="c",member="c2",machine="m2"}', values: '0x4 -90x5'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: DynamoClockDiffers, exp_alerts: []}
+      - eval_time: 8m
+        alertname: DynamoClockDiffers
+        exp_alerts:
+          - exp_labels: {cluster: c, machine: m2, severity: ticket}
+            exp_annotations:
+              summary: "The clock of machine m2 differs from the time of cluster c by 1m 30s"
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: check the machine's time service (NTP)."
   - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
     interval: 15s
     input_series:
@@ -173,14 +188,14 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The memory of n1 of cluster c will be full within an hour"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
       - eval_time: 22m
         alertname: DynamoMemoryNearlyFull
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c has more than 80 % of its memory in use"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
   - name: the comparisons of n1 fail, n2 has not compared for long, n3 is well, n4 has just joined
     interval: 1m
     input_series:

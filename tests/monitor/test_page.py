@@ -146,6 +146,21 @@ def show(browser: Any, served: Served, request: pytest.FixtureRequest) -> Iterat
         assert [one for one in wrong if "ERR_EMPTY_RESPONSE" not in one] == []
 
 
+@pytest.mark.parametrize("width", [900, 1280])
+def test_page_shows_dead_data_and_a_wrong_clock(served: Served, show: Show, width: int) -> None:
+    memory = {"used": 9e8, "bound": 1e9, "live": 2e8, "dead": 6e8, "kept_for_backups": 5e8}
+    nodes = [node(f"n{at}", memory=memory | {"is_nearly_full": True}) for at in (1, 2, 3)]
+    nodes[1] = replace(nodes[1], machine="east", clock_offset_s=90.0)
+    for ago_s in range(20, 0, -1):
+        one = sample(time.time() - ago_s, *nodes)
+        served.poller.history.add(replace(one, status=replace(one.status, grace_s=864_000)))
+    page = show(width)
+    expect(page.locator("#sentence")).to_contain_text("the time is wrong on east")
+    expect(page.locator("#rows")).to_contain_text("200 MB600 MB")
+    expect(page.locator("body")).to_contain_text("times.grace_s=3600")
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
 def test_page_opened_later_shows_past_events(served: Served, show: Show) -> None:
     served.remember(away="n2")
     served.poller.notes.append((time.time() - 41, "somebody said kill -9"))

@@ -22,6 +22,7 @@ OPERATIONS = "dynamo_operations_total"
 TEMP_COORDINATOR = "c0"
 """The name of the temporary coordinator that serves while a cluster's only coordinator restarts."""
 FIRST_WITH_TLS = 0, 4
+DEAD_SHARE = 0.05  # of its keys, from which a full node does not block restarts
 
 
 @value
@@ -137,7 +138,7 @@ def _reasons(name: str, status: Mapping[str, Any], down: Collection[str]) -> Ite
         yield f"{name} is too busy to report which release it runs"
     if unreachable := sorted(status.get("suspected", {}).keys() - down):
         yield f"{name} cannot reach {', '.join(unreachable)}"
-    if status.get("lacks"):
+    if status.get("lacks") and not _is_full_of_dead_keys(status):
         yield f"{name} does not have enough free {status['lacks']} for new data"
     if status.get("checks_disk"):
         yield f"{name} is still checking whether its disk is an old copy"
@@ -147,6 +148,13 @@ def _reasons(name: str, status: Mapping[str, Any], down: Collection[str]) -> Ite
         yield f"{name} does not vote on exact keys of {partitions} partitions yet"
     if hints := sum(status.get("hints", {}).values()):
         yield f"{name} has not yet delivered {hints} hints to other nodes"
+
+
+def _is_full_of_dead_keys(status: Mapping[str, Any]) -> bool:
+    # The cure is an upgrade or a lower `times.grace_s`, and both need a rolling restart.
+    keys: int = status.get("keys", 0)
+    dead: int = keys - status.get("live_keys", keys)
+    return dead > DEAD_SHARE * keys and status["lacks"] == "memory"
 
 
 def failures(

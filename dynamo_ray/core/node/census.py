@@ -1,4 +1,4 @@
-"""Counts a node's live keys (neither deleted nor expired) for its status report.
+"""Counts a node's live keys (neither deleted nor expired), and the memory of live and dead ones.
 
 Dead keys are counted by a scan on demand. The scan stops at a fixed CPU budget, and extrapolates to
 the remaining keys. The scanned partitions are a fair sample, because keys are spread by hash.
@@ -9,7 +9,7 @@ own tombstones, so its eventually consistent keys need a scan only if some have 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from math import gcd
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import TIME, has_value, lifetime_of
 from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.node.memory import KEY_OVERHEAD
 from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.version import KIND_AT, NEVER, SIMPLE_EXPIRY, SIMPLE_HEAD
 
@@ -24,6 +25,7 @@ from dynamo_ray.core.versions.version import KIND_AT, NEVER, SIMPLE_EXPIRY, SIMP
 BUDGET = 500_000
 TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 10, 50, 50  # for each key
 ESTIMATE_MS = 5000  # how long an estimated share of dead keys is reused
+SIZED_KEYS = 16  # at each end of a dict, from which its memory is estimated
 
 States = Mapping[bytes, bytes]
 
@@ -34,14 +36,22 @@ class Tally(NamedTuple):
     dead: float
     cost: int
     is_estimate: bool = False
+    dead_memory: float = 0.0
 
 
 class LiveKeys(NamedTuple):
     number: int
     is_estimate: bool
+    live_memory: int = 0
+    dead_memory: int = 0
 
     def status(self) -> dict[str, Any]:
-        return {"live_keys": self.number, "live_keys_estimated": self.is_estimate}
+        return {
+            "live_keys": self.number,
+            "live_keys_estimated": self.is_estimate,
+            "live_memory": self.live_memory,
+            "dead_memory": self.dead_memory,
+        }
 
 
 class Census:
@@ -49,39 +59,66 @@ class Census:
 
     def __init__(self, maps: Sequence[States], scan: Callable[[States, int], Tally]) -> None:
         self._maps, self._scan = maps, scan
-        self._estimate: tuple[int, float] | None = None  # its wall time, and the share
+        # Its wall time, and the dead shares of the keys and of their memory.
+        self._estimate: tuple[int, float, float] | None = None
 
     def count(self, wall_ms: int) -> LiveKeys:
-        live, unknown, left = 0.0, 0, BUDGET
-        scanned, dead, is_estimate = 0, 0.0, False
+        counted, scanned, skipped = _Totals(), _Totals(), _Totals()
+        left, is_estimate = BUDGET, False
         if self._estimate is not None and not 0 <= wall_ms - self._estimate[0] < ESTIMATE_MS:
             self._estimate = None
         for states in filter(None, self._maps):
             if (known := self._known_dead(states)) is not None:
-                live += len(states) - known
+                counted.add(states, known)
             elif left <= 0 or self._estimate is not None:
-                unknown += len(states)
+                skipped.add(states, Tally(0, 0))
             else:
-                tally = self._scan(states, wall_ms)
-                scanned, dead, left = scanned + len(states), dead + tally.dead, left - tally.cost
+                scanned.add(states, tally := self._scan(states, wall_ms))
+                left -= tally.cost
                 is_estimate |= tally.is_estimate
-        is_estimate |= unknown > 0
+        is_estimate |= skipped.keys > 0
         if is_estimate and self._estimate is None:
-            self._estimate = wall_ms, dead / scanned
-        share = self._estimate[1] if self._estimate else 0.0
-        return LiveKeys(round(live + scanned - dead + unknown * (1 - share)), is_estimate)
+            shares = scanned.dead / scanned.keys, scanned.dead_memory / scanned.memory
+            self._estimate = wall_ms, *shares
+        if self._estimate is not None:
+            _, of_keys, of_memory = self._estimate
+            skipped.dead, skipped.dead_memory = of_keys * skipped.keys, of_memory * skipped.memory
+        parts = counted, scanned, skipped
+        return LiveKeys(
+            round(sum(one.keys - one.dead for one in parts)),
+            is_estimate,
+            round(sum(one.memory - one.dead_memory for one in parts)),
+            round(sum(one.dead_memory for one in parts)),
+        )
 
-    def _known_dead(self, states: Any) -> int | None:
-        is_counted = self._scan is scan_states and not isinstance(states, dict)
-        return states.tombstones if is_counted and not states.expiring else None
+    def _known_dead(self, states: Any) -> Tally | None:
+        if self._scan is not scan_states or isinstance(states, dict) or states.expiring:
+            return None
+        memory = _with_index(states, states.tombstones, states.tombstone_memory)
+        return Tally(states.tombstones, 0, dead_memory=memory)
+
+
+class _Totals:
+    """The sums over some partitions."""
+
+    def __init__(self) -> None:
+        self.keys = self.dead = self.memory = self.dead_memory = 0.0
+
+    def add(self, states: States, tally: Tally) -> None:
+        self.keys += len(states)
+        self.dead += tally.dead
+        self.memory += max(_memory_of(states), tally.dead_memory)
+        self.dead_memory += tally.dead_memory
 
 
 def scan_states(states: Any, wall_ms: int) -> Tally:
     """Count a partition's eventually consistent keys that are deleted or expired at `wall_ms`."""
     if not isinstance(states, dict):
         step = _step(len(states) * TABLE_COST)
-        seen, dead, _ = states.count_dead(wall_ms, step)
-        return Tally(dead * len(states) / max(1, seen), seen * TABLE_COST, step > 1)
+        seen, dead, blocks = states.count_dead(wall_ms, step)
+        scale = len(states) / max(1, seen)
+        memory = _with_index(states, dead, blocks) * scale
+        return Tally(dead * scale, seen * TABLE_COST, step > 1, memory)
     step = _step(len(states) * FILTER_COST)
     seen = len(range(0, len(states), step))
     unusual = [  # `is_plain_value`, inlined because it runs for every key
@@ -90,10 +127,12 @@ def scan_states(states: Any, wall_ms: int) -> Tally:
         if not state.startswith(SIMPLE_HEAD) or state[KIND_AT] or state[SIMPLE_EXPIRY] != NEVER
     ]
     sample = unusual[:: _step(len(unusual) * STATE_COST)]
-    share = sum(not is_live(state, wall_ms) for state in sample) / max(1, len(sample))
+    gone = [state for state in sample if not is_live(state, wall_ms)]
+    scale = len(unusual) / max(1, len(sample)) * len(states) / seen
     cost = seen * FILTER_COST + len(sample) * STATE_COST
     is_estimate = step > 1 or len(sample) < len(unusual)
-    return Tally(share * len(unusual) * len(states) / seen, cost, is_estimate)
+    memory = _weight(gone) + len(gone) * len(next(iter(states)))
+    return Tally(len(gone) * scale, cost, is_estimate, memory * scale)
 
 
 def scan_registers(registers: States, wall_ms: int) -> Tally:
@@ -103,9 +142,29 @@ def scan_registers(registers: States, wall_ms: int) -> Tally:
     """
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
-    share = sum(_is_live_content(content_in(one), wall_ms) for one in sample) / max(1, len(sample))
+    gone = [one for one in sample if not _is_live_content(content_in(one), wall_ms)]
+    share = (len(sample) - len(gone)) / max(1, len(sample))
+    memory = _memory_of(registers) * _weight(gone) / max(1, _weight(sample))
     live = share * (len(registers) - (META_KEY in registers))
-    return Tally(len(registers) - live, len(sample) * REGISTER_COST, step > 1)
+    return Tally(len(registers) - live, len(sample) * REGISTER_COST, step > 1, memory)
+
+
+def _weight(states: Iterable[bytes]) -> int:
+    return sum(KEY_OVERHEAD + len(state) for state in states)
+
+
+def _memory_of(states: States) -> float:
+    if not isinstance(states, dict):
+        return states.__sizeof__()
+    # From both ends, because the oldest keys are the likeliest to be tombstones.
+    sample = [*islice(states, SIZED_KEYS), *islice(reversed(states), SIZED_KEYS)]
+    size = sum(map(len, sample)) + _weight(states[key] for key in sample)
+    return size * len(states) / max(1, len(sample))
+
+
+def _with_index(table: Any, keys: int, blocks: int) -> float:
+    """Add these keys' share of a C table's index to the memory of their `blocks`."""
+    return float(blocks + (table.__sizeof__() - table.memory) * keys / max(1, len(table)))
 
 
 def _is_live_content(content: bytes, wall_ms: int) -> bool:

@@ -46,6 +46,8 @@ class MemoryUsage:
         self.bound = 0
         self.used = 0
         self.is_full = False
+        self.advice = ""
+        """How to make room, while the node is full."""
         # The data for which the process has memory, and what it used beyond that data at its peak.
         self._peak_estimate = self._overhead = 0
 

@@ -125,7 +125,7 @@ class WriteAdmission:
             return COMPACTING if self.disk.is_temporary and not self.log_failed else READ_ONLY
         used, bound = self.memory.used / 1e6, self.memory.bound / 1e6
         text = f"a node is at its memory limit ({used:,.0f} MB used, limit {bound:,.0f} MB)"
-        return Refused(Code.NO_MEMORY, text)
+        return Refused(Code.NO_MEMORY, "; ".join(filter(None, [text, self.memory.advice])))
 
     def _rows(self, message: Mint) -> list[int]:
         if self.disk.is_low:

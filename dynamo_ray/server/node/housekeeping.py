@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import Any
 
+from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.space import for_admission, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
@@ -31,7 +32,7 @@ class Housekeeping:
         self._trend = Trend()
         self._defragmenter = Defragmenter(library, self._holders) if (library := module()) else None
         self._trimmer = HeapTrimmer()
-        self._now_s = self._next_check_s = 0.0
+        self._now_s = self._next_check_s = self._next_advice_s = 0.0
         self._trusted_bytes = 0
         self._logged_shortage = ""
         self._snapshots = SnapshotScheduler(log.node.replica, log, self.truncate_log)
@@ -54,6 +55,16 @@ class Housekeeping:
         if self._defragmenter is not None:
             self._defragmenter.on_tick(now_s)
         self._check_if_due(now_s)
+        self._update_advice(now_s)
+
+    def _update_advice(self, now_s: float) -> None:
+        memory, config = self._node.admission.memory, self._member.config
+        if not memory.is_full:
+            memory.advice = ""
+        elif now_s >= self._next_advice_s:
+            self._next_advice_s, status = now_s + CHECK_EVERY_S, self._member.summary()
+            down, grace_s = sorted(status["suspected"]), config.settings.times.grace_s
+            memory.advice = how_to_make_room(split_of(status), down, config.name, grace_s)
 
     def _check_if_due(self, now_s: float) -> None:
         if now_s >= self._next_check_s or not self._node.admission.has_capacity:

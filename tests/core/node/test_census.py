@@ -12,7 +12,7 @@ from dynamo_ray.core.exact.ballots import encode_register
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.node import census
-from dynamo_ray.core.node.census import Census, LiveKeys, scan_registers, scan_states
+from dynamo_ray.core.node.census import Census, scan_registers, scan_states
 from dynamo_ray.core.versions.duplicate_puts import normalize_marks, visible_state, with_replaced
 from dynamo_ray.core.versions.version import Kind, Version, decode, purged, values
 from tests.core.histories import dot, state
@@ -57,7 +57,7 @@ def test_live_key_count_equals_the_number_of_keys_that_a_read_finds(new_map: Any
             states[key] = any_state(rng)
         now = NOW + rng.choice([-2, 0, 1])
         read = [values(decode(visible_state(x, now))) for each in maps for x in each.values()]
-        assert counter.count(now) == LiveKeys(sum(map(bool, read)), False)
+        assert counter.count(now)[:2] == (sum(map(bool, read)), False)
 
 
 @pytest.mark.parametrize("partitions", [1, 50])
@@ -74,13 +74,13 @@ def test_live_key_count_of_a_large_node_is_estimated_from_a_sample_of_bounded_si
     expired, live = state(one(expiry_ms=NOW)), state(one())
     keys = {b"%d" % i: live if i % 10 else expired for i in range(20_000 // partitions)}
     counter = Census([keys if new_map is dict else _filled(keys)] * partitions, scan)
-    number, is_estimate = counter.count(NOW)
+    number, is_estimate = counter.count(NOW)[:2]
     assert is_estimate and number == pytest.approx(18_000, rel=0.02)
     assert sum(costs) <= 3 * 4000
     costs.clear()
-    assert counter.count(NOW + 1) == (number, True) and not costs
-    assert counter.count(NOW - 1) == (20_000, True), "the clock was set back"
-    assert counter.count(NOW + census.ESTIMATE_MS) == (number, True)
+    assert counter.count(NOW + 1)[:2] == (number, True) and not costs
+    assert counter.count(NOW - 1)[:2] == (20_000, True), "the clock was set back"
+    assert counter.count(NOW + census.ESTIMATE_MS)[:2] == (number, True)
 
 
 def _filled(keys: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -97,7 +97,7 @@ def test_live_keys_are_counted_exactly_without_a_scan_if_none_has_a_ttl(
     kinds = state(one()), state(one(kind=Kind.TOMBSTONE)), state(one(expiry_ms=NOW))
     table = _filled({b"%d" % i: kinds[i % 3] for i in range(300)})
     table.update({b"%d" % i: kinds[0] for i in range(2, 300, 3)})
-    assert Census([table, table.copy()], scan_states).count(NOW) == (400, False)
+    assert Census([table, table.copy()], scan_states).count(NOW)[:2] == (400, False)
 
 
 @pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
@@ -115,10 +115,25 @@ def test_live_key_count_includes_only_paxos_registers_with_a_value(new_map: Any)
     registers = new_map()
     registers.update({b"%d" % i: encode_register(b"p", b"a", x) for i, x in enumerate(contents)})
     registers[META_KEY] = b"\xff" * 8
-    assert Census([registers, new_map()], scan_registers).count(NOW) == (1, False)
+    assert Census([registers, new_map()], scan_registers).count(NOW)[:2] == (1, False)
 
 
 def test_expired_value_of_a_linearizable_key_is_not_counted_as_live():
     content = Content(b"v", 1, ttl_ms=1000, since=NOW.to_bytes(8) + bytes(8))
     census = Census([{b"k": encode_register(b"2", b"1", content.to_bytes())}], scan_registers)
     assert [census.count(NOW + passed_ms).number for passed_ms in (1000, 1001)] == [1, 0]
+
+
+@pytest.mark.parametrize("budget", [census.BUDGET, 1000])
+@pytest.mark.parametrize(
+    ("dead", "least", "most"),
+    [(one(kind=Kind.TOMBSTONE), 50, 300), (one(expiry_ms=NOW, size=5000), 5000, 5400)],
+)
+def test_memory_is_split_by_the_size_of_live_and_dead_keys(
+    new_map: Any, monkeypatch: pytest.MonkeyPatch, budget: int, dead: Version, least: int, most: int
+) -> None:
+    monkeypatch.setattr(census, "BUDGET", budget)
+    states = new_map()
+    states.update({b"%03d" % i: state(dead if i % 2 else one(size=1000)) for i in range(100)})
+    found = Census([states] * 20, scan_states).count(NOW)
+    assert 1000 < found.live_memory / 1000 < 1300 and least < found.dead_memory / 1000 < most

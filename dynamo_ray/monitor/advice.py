@@ -1,0 +1,56 @@
+"""Advice on memory and clocks, which `status` and the live page share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
+from dynamo_ray.monitor.formatting import duration, join_names, size
+
+MIN_KEPT_BYTES = 16_000_000  # less is not worth a weaker guarantee
+
+
+def room_advice(status: Status, node: NodeStatus) -> str:
+    """Say how to make room on a node that is short of memory."""
+    down = [one.name for one in status.nodes if not one.pid]
+    return how_to_make_room(node.memory, down, status.name, status.grace_s)
+
+
+def grace_advice(status: Status) -> Iterator[str]:
+    """Recommend a shorter `times.grace_s` if the tombstones that wait for it outweigh live data."""
+    if any(node.memory.get("is_nearly_full") for node in status.nodes):
+        return  # `room_advice` says it
+    kept = sum(node.memory.get("kept_for_backups", 0) for node in status.nodes)
+    live = sum(node.memory.get("live", 0) for node in status.nodes)
+    if kept > max(live, MIN_KEPT_BYTES) and (how := how_to_shorten(status.name, status.grace_s)):
+        yield (
+            f"deleted keys take {size(kept)} and live ones {size(live)}, because keys that a backup"
+            f" may contain are kept for {duration(status.grace_s)}; to remove them sooner, {how}"
+        )
+
+
+def machine_of(member: Mapping[str, Any]) -> str:
+    """Return the machine's name in a member's status, or else its host."""
+    return str(member.get("machine") or member["address"].rpartition(":")[0])
+
+
+def wrong_clocks(status: Status) -> dict[str, dict[str, float]]:
+    """Return {machine: {member: seconds ahead}} for the clocks that differ from the cluster's."""
+    found: dict[str, dict[str, float]] = {}
+    for one in (*(asdict(one) for one in status.nodes if one.clock_offset_s), *status.coordinators):
+        if offset_s := one.get("clock_offset_s"):
+            found.setdefault(machine_of(one), {})[one["name"]] = offset_s
+    return found
+
+
+def clock_advice(status: Status) -> Iterator[str]:
+    for machine, members in wrong_clocks(status).items():
+        offset_s = max(members.values(), key=abs)
+        yield (
+            f"the clock of machine {machine} ({join_names(list(members))}) is"
+            f" {duration(max(1, abs(offset_s)))} {'ahead of' if offset_s > 0 else 'behind'} the"
+            " cluster's time; check its time service (NTP)"
+        )

@@ -1,0 +1,122 @@
+"""Tests of what errors, `status`, the live page and the metrics say of dead data and clocks."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cli.monitor.status_warnings import warnings_of
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.core.membership.rolling import restart_blockers
+from dynamo_ray.core.node.dead_data import split_of
+from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.errors import BatchError, ClusterFullError
+from dynamo_ray.monitor.health import health_of
+from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.samples import Sample
+from tests.monitor.samples import coordinator, node, sample
+from tests.server.node.test_capacity import little_memory, status_of
+from tests.support.loopback import Loopback, run, until
+
+COMMAND = "`dynamo-ray settings -c shop times.grace_s=3600 --force`"
+
+
+def said(taken: Sample, grace_s: float = Times().grace_s) -> tuple[str, str]:
+    """Return the warnings of `status`, and the text of the live page."""
+    history, status = History(), replace(taken.status, grace_s=grace_s)
+    history.add(replace(taken, status=status))
+    return "\n".join(warnings_of(status, {})), " ".join(health_of(history))
+
+
+def holding(live: int, dead: int, kept: int) -> NodeStatus:
+    """Return a node with a limit of 100 MB, given its megabytes."""
+    sizes = {
+        "live": live,
+        "dead": dead,
+        "kept_for_backups": kept,
+        "used": live + dead,
+        "bound": 100,
+    }
+    memory = {name: size * 10**6 for name, size in sizes.items()}
+    return node("n1", memory=memory | {"is_nearly_full": live + dead >= 80})
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "advice"),
+    [
+        (holding(95, 5, 5), node("n3"), "delete keys"),
+        (holding(20, 80, 10), node("n3"), "80 % of the data's memory; they leave by themselves"),
+        (holding(20, 80, 0), NodeStatus("n3", "down"), "start or replace n3"),
+        (holding(0, 100, 90), node("n3"), COMMAND),
+        (holding(10, 30, 30), node("n3"), f"for 10 days; to remove them sooner, run {COMMAND}"),
+    ],
+)
+def test_advice_depends_on_what_takes_the_memory(first, last, advice) -> None:
+    for text in said(sample(1, first, node("n2"), last)):
+        assert text.count(advice) == 1 and ("delete keys" in text) == (advice == "delete keys")
+
+
+@pytest.mark.parametrize(
+    ("first", "grace_s"),
+    [(holding(40, 30, 30), 9999), (holding(0, 1, 1), 9999), (holding(0, 90, 90), 300)],
+)
+def test_shorter_grace_is_not_recommended_if_it_gains_little(first, grace_s) -> None:
+    assert "grace_s" not in "".join(said(sample(1, first, node("n2"), node("n3")), grace_s))
+
+
+def test_split_includes_exact_keys_and_is_empty_for_an_older_release() -> None:
+    older = {"keys": 10, "live_keys": 6}
+    report = older | {"live_memory": 600, "dead_memory": 400, "garbage": {"kept_for_backups": 3}}
+    report["exact"] = {"live_memory": 1, "dead_memory": 2}
+    assert split_of(report) == {"live": 601, "dead": 402, "kept_for_backups": 300}
+    assert split_of(older) == {}
+
+
+@pytest.mark.parametrize(
+    ("lacks", "live_keys", "blocks"),
+    [("memory", 50, False), ("memory", 99, True), ("disk", 0, True)],
+)
+def test_node_full_of_dead_keys_allows_the_restart_that_frees_it(lacks, live_keys, blocks) -> None:
+    status = {"state": "up", "lacks": lacks, "keys": 100, "live_keys": live_keys}
+    assert any(restart_blockers({"n1": status}, 0)) == blocks
+
+
+def test_machine_with_a_wrong_clock_is_named_once() -> None:
+    wrong = {"machine": "east", "clock_offset_s": -7200.0}
+    nodes = node("n1", address="10.0.0.1:7", clock_offset_s=0.0), node("n2", **wrong), node("n3")
+    taken = sample(1, *nodes, coordinators=[coordinator(**wrong)])
+    for text in said(taken):
+        assert text.count("clock of") == 1 and "east (n2 and c1) is 2 h 0 min behind" in text
+    rows = [taken.numbers()[one.name].get("dynamo_clock_offset_seconds") for one in nodes]
+    assert rows == [[["10.0.0.1", 0.0]], [["east", -7200.0]], None]
+
+
+@pytest.mark.extended
+def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
+    tmp_path: Path, monkeypatch
+) -> None:
+    async def scenario() -> None:
+        settings = Settings(partitions=2, times=Times(purge_s=30, grace_s=60))
+        with monkeypatch.context() as patch:
+            little_memory(patch, "1MB")
+            async with Loopback(tmp_path, 3, 1, settings) as cluster:
+                await fill_and_wait(cluster)
+
+    async def fill_and_wait(cluster: Loopback) -> None:
+        client = await cluster.connect()
+        with pytest.raises(BatchError):
+            for batch in range(100):
+                await client.put_many({f"{batch}:{i}": bytes(5000) for i in range(9)}, ttl_s=5)
+        for wait_s, advice in (2, "applied: delete keys, or add"), (5, "leave by themselves"):
+            await asyncio.sleep(wait_s)
+            with pytest.raises(ClusterFullError, match=advice):
+                await client.put("new", b"v")
+        for one in (await status_of(cluster, client)).nodes:
+            assert one.memory["live"] < 10_000 < 900_000 < one.memory["dead"]
+        await until(lambda: all(n.node.admission.has_capacity for n in cluster.nodes.values()), 300)
+        await client.put("new", b"v", w=3)
+
+    run(scenario())
