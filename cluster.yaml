@@ -86,6 +86,7 @@ setup_commands:
 #   RAY_AUTH_MODE=token                Requires the token for joining the Ray cluster.
 #   RAY_enable_autoscaler_v2=0         The newer autoscaler counts a head of type `local` as a
 #                                      worker, and therefore does not start the last machine.
+#   RAY_event_stats_print_interval_ms  Logs Ray's statistics daily, instead of every minute.
 #   RAY_USAGE_STATS_REPORT_URL=        Stops the head from reporting that usage statistics are off.
 # Keep the other gRPC keepalive settings at their defaults. Use dedicated machines, because
 # `ray stop` stops all Ray processes on a machine.
@@ -107,6 +108,7 @@ head_start_ray_commands:
     RAY_grpc_client_keepalive_timeout_ms=3600000
     RAY_timeout_ms_task_wait_for_death_info=100
     RAY_core_worker_internal_heartbeat_ms=100
+    RAY_event_stats_print_interval_ms=86400000
     RAY_memory_monitor_refresh_ms=0
     RAY_worker_niceness=0
     RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=0
@@ -128,6 +130,7 @@ worker_start_ray_commands:
     RAY_grpc_client_keepalive_timeout_ms=3600000
     RAY_timeout_ms_task_wait_for_death_info=100
     RAY_core_worker_internal_heartbeat_ms=100
+    RAY_event_stats_print_interval_ms=86400000
     RAY_memory_monitor_refresh_ms=0
     RAY_worker_niceness=0
     RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=0

@@ -86,6 +86,7 @@ spec:
               - {name: RAY_grpc_client_keepalive_timeout_ms, value: "3600000"}
               - {name: RAY_timeout_ms_task_wait_for_death_info, value: "100"}
               - {name: RAY_core_worker_internal_heartbeat_ms, value: "100"}
+              - {name: RAY_event_stats_print_interval_ms, value: "86400000"}
               - {name: RAY_memory_monitor_refresh_ms, value: "0"}
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}
@@ -120,6 +121,7 @@ spec:
                 - {name: RAY_grpc_client_keepalive_timeout_ms, value: "3600000"}
                 - {name: RAY_timeout_ms_task_wait_for_death_info, value: "100"}
                 - {name: RAY_core_worker_internal_heartbeat_ms, value: "100"}
+                - {name: RAY_event_stats_print_interval_ms, value: "86400000"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}

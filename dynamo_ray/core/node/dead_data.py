@@ -56,6 +56,6 @@ def how_to_shorten(cluster: str, grace_s: float) -> str:
     if shorter_s is None:
         return ""
     return (
-        f"run `dynamo-ray settings -c {cluster} times.grace_s={shorter_s} --force` (restoring a"
-        f" backup older than {shorter_s // 60} minutes can then bring deleted keys back)"
+        f"run `dynamo-ray settings -c {cluster} times.grace_s={shorter_s} --force` (they then"
+        f" leave within {shorter_s // 60} minutes, but restoring an older backup can revive them)"
     )
