@@ -12,7 +12,6 @@ from dynamo_ray.core.repair.backed_up import NO_BACKUP, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.storage.old_copies.backed_up import load_backed_up
 
 SAVE_EVERY_S = 1.0
 LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1
@@ -22,11 +21,10 @@ class BackupDriver:
     def __init__(self, member: Member, log: LogDriver) -> None:
         self._member, self._storage = member, log.storage
         self._record, self._dots = log.node.reaper.backed_up, log.node.replica.dots
-        self._saved = load_backed_up(self._storage.disk)
-        self._record.merge(self._saved[1])
+        self._record.merge(self._storage.backed_up[1])
         earlier = self._storage.store.earlier_incarnation
         # Whether an earlier release may have served a backup that is not in the record.
-        self._has_gap = earlier != self._saved[0]
+        self._has_gap = earlier != self._storage.backed_up[0]
         if not earlier and not self._storage.store.doubted:  # a node of a new cluster
             self._record.last_ms = max(self._record.last_ms, NO_BACKUP)
         self._unaware: set[bytes] = set()  # the nodes that have no record either
@@ -52,7 +50,11 @@ class BackupDriver:
             self._has_gap = is_mixed or not self._dots.begun or not self._member.time.offset_s
         if now_s >= self._next_s and not self._has_gap_on_disk():
             self._next_s = now_s + SAVE_EVERY_S
-            if self._dots.begun and self._content() != self._saved and not self._saving.locked():
+            if (
+                self._dots.begun
+                and self._content() != self._storage.backed_up
+                and not self._saving.locked()
+            ):
                 self._member.spawn(self._save())
 
     def send_page(self, connection: Any, call: int, fields: Sequence[Any]) -> None:
@@ -69,13 +71,15 @@ class BackupDriver:
 
     async def _save(self) -> None:
         async with self._saving:
-            if (content := self._content()) != self._saved and not self._has_gap_on_disk():
-                if await asyncio.to_thread(self._storage.persist_backed_up, *content):
-                    self._saved = content
+            content = self._content()
+            if content != self._storage.backed_up and not self._has_gap_on_disk():
+                await asyncio.to_thread(self._storage.persist_backed_up, *content)
 
     def _has_gap_on_disk(self) -> bool:
         """Return whether saving is useless, because a restart will assume a backup anyway."""
-        return self._has_gap and self._saved[0] != self._storage.store.identity.incarnation
+        return (
+            self._has_gap and self._storage.backed_up[0] != self._storage.store.identity.incarnation
+        )
 
     def _content(self) -> tuple[bytes, bytes]:
         incarnation = self._storage.store.identity.incarnation

@@ -40,6 +40,7 @@ from dynamo_ray.wire.keys import PEER
 FAN_OUT = 4  # how many nodes get a changed bookmark every `times.sync_s`
 TIMEOUT_S = 5.0
 SWEEP_MS = 10_000
+USUAL_WAIT_MS = 5000  # every restart waits a moment, which is no news
 NOTICE_MS = 24 * 3600 * 1000
 CHECKING = Refused(
     Code.NOT_READY, "the node is checking whether its disk is an old copy; try another node"
@@ -316,7 +317,8 @@ class DiskCheckDriver:
         me, verdict = name_of(self._member.me), self._storage.verdict
         if self.check.state.verdict is not None:
             return [f"{me} has outdated data and must restart; if its disk is full, free space"]
-        if self.unheard and not self.may_serve:
+        is_late = monotonic_ms() - self._began_ms >= USUAL_WAIT_MS
+        if self.unheard and not self.may_serve and is_late:
             names = ", ".join(sorted(map(name_of, self.unheard)))
             return [f"{me} waits for {names} to check its disk; start or replace them if down"]
         if verdict is not None and monotonic_ms() - self._began_ms < NOTICE_MS:

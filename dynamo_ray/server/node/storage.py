@@ -27,7 +27,7 @@ from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
 from dynamo_ray.storage.markers import FOLDER, mark_legacy
-from dynamo_ray.storage.old_copies.backed_up import save_backed_up
+from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import PATH as BOOKMARKS
 from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
 from dynamo_ray.storage.old_copies.verdicts import apply_verdict
@@ -71,6 +71,8 @@ class NodeStorage(DurableLog):
             "suspect": found.suspect,
             "notes": found.notes[:20],
         }
+        self.backed_up = load_backed_up(disk)
+        """The incarnation and the record of backups that are on the disk."""
         self.saved_view = View()
         self.had_view = False
         """True if a saved membership view was found in the data directory at startup."""
@@ -93,6 +95,13 @@ class NodeStorage(DurableLog):
             self.store.take_back_log(size, position, is_torn)
         except Exception as error:  # the log's length is unknown now
             end_process(error)
+
+    def new_incarnation(self, now_ms: int) -> bytes:
+        is_complete = self.backed_up[0] == self.store.identity.incarnation
+        incarnation = super().new_incarnation(now_ms)
+        if incarnation and is_complete:  # or a crash now would look like a run of an old release
+            self.persist_backed_up(incarnation)
+        return incarnation
 
     def passing_incarnation(self, now_ms: int) -> bytes:
         """Return a temporary incarnation id for a node whose disk is too full to save a new one.
@@ -162,12 +171,13 @@ class NodeStorage(DurableLog):
             self.saved_view = newer
         return True
 
-    def persist_backed_up(self, incarnation: bytes, record: bytes) -> bool:
-        """Save the record of the backups. Return False if it could not be written."""
+    def persist_backed_up(self, incarnation: bytes, record: bytes | None = None) -> None:
+        """Try to save the record of backups. By default, only its incarnation changes."""
         with self._view_lock:
-            arguments = self.disk, incarnation, record
+            content = incarnation, record or self.backed_up[1]
             what = "the record of backups"
-            return not self._is_closed and try_write(what, save_backed_up, *arguments)
+            if not self._is_closed and try_write(what, save_backed_up, self.disk, *content):
+                self.backed_up = content
 
     def persist_bookmarks(self, state: Bookmarks) -> bool:
         with self._bookmarks_lock:
