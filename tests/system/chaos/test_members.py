@@ -135,6 +135,32 @@ def test_node_that_lost_its_disk_gets_back_keys_that_nobody_reads(
     assert {node.name: node for node in whole.status().nodes}["n4"].recovery["records"] == 0
 
 
+def test_node_that_starts_from_an_old_disk_says_so_and_rebuilds(
+    whole: DrillCluster, keep: Keep, folder: Path, tmp_path: Path
+) -> None:
+    def while_suspended(change, then) -> None:
+        pid = whole.signal(STOP, "n5")["n5"]
+        try:
+            change()
+        finally:
+            os.kill(pid, then)
+
+    def restore() -> None:
+        shutil.rmtree(disk)
+        shutil.copytree(tmp_path / "copy", disk)
+
+    def is_rebuilt() -> bool:
+        status = whole.status()
+        is_reported = any("n5 started from an old copy" in str(one.advice) for one in status.nodes)
+        return is_reported and status.healthy and not any(one.doubted for one in status.nodes)
+
+    disk = folder / "nodes/n5"
+    while_suspended(lambda: shutil.copytree(disk, tmp_path / "copy"), GO_ON)
+    keep(killed(whole, "a node is killed after a copy of its disk", "n5"))
+    steps = lambda: while_suspended(restore, KILL), lambda: wait(is_rebuilt, what="the rebuild")
+    assert_nothing_failed(keep(drill(whole, "a node gets an old disk", *steps, 1.0, ["n5"])))
+
+
 @slow
 def test_killed_coordinator_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(killed(whole, "a coordinator is killed", "c1")))
