@@ -70,6 +70,7 @@ class TimeDriver:
 
     def on_tick(self, now_s: float) -> None:
         if self.machine.has_jumped(_own_offset()):
+            self.machine.on_jump()
             self._update()
             for node in self._turns:
                 self.ask(node)

@@ -1,7 +1,7 @@
 """Simulations of a session store: dead keys leave within minutes, and live ones stay."""
 
 import asyncio
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 
 import pytest
@@ -67,13 +67,13 @@ class Store:
     def renew(self, key, **options):
         self.put(key, b"v", self.get(key).context, **options)
 
-    def restart(self, *nodes, wipe=False):
+    def restart(self, *nodes, wipe=False, wait_s=5):
         for node in nodes:
             node.stop()
             if wipe:
                 node.damage("wipe", "")
             node.start()
-        self.wait(5)
+        self.wait(wait_s)
 
     def read_all(self, is_backup):
         async def read():
@@ -137,6 +137,53 @@ def test_clock_that_all_members_share_destroys_nothing_if_it_is_wrong_for_a_minu
             store.put(b"at %d" % error, b"v", ttl_s=1800)
             store.wait(25)
         assert store.get(b"before") and store.get(b"at %d" % error_s)
+
+
+@BOTH
+@pytest.mark.parametrize("waits", [True, False])
+def test_new_node_computes_no_expiry_before_it_has_compared_its_clock(native, waits, monkeypatch):
+    with simulated(native=native, inline_serving=native, heartbeat_s=0.1, suspect_s=0.6) as store:
+        if not waits:
+            monkeypatch.setattr("dynamo_ray.server.node.server.COMPARE_CLOCK_S", 0)
+        first, *others = store.nodes
+        for other in others:
+            store.cluster.network.cut(first.name, other.name)
+        first.set_clock(7200)
+        store.restart(first, wipe=True, wait_s=3)
+        store.put(b"k", b"v", ttl_s=1)
+        store.wait(2)
+        assert bool(store.get(b"k")) != waits
+
+
+def test_sessions_expire_for_good_after_all_clocks_were_set_back():
+    with simulated(purge_s=30.0) as store:
+        for host in store.cluster.members.values():
+            host.set_clock(-7200)
+        store.wait(5)
+        store.put(b"k", b"v", ttl_s=20)
+        for seconds in range(0, 60, 8):
+            assert bool(store.get(b"k")) == (seconds < 20)
+            store.wait(8)
+        assert not store.held()
+
+
+@pytest.mark.parametrize("has_probation", [True, False])
+def test_cluster_that_starts_before_its_clocks_are_set_keeps_its_values(has_probation, monkeypatch):
+    if not has_probation:
+        monkeypatch.setattr("dynamo_ray.server.node.server.PROBATION_S", 0)
+    with nullcontext() if has_probation else pytest.raises(AssertionError), simulated() as store:
+        store.put(b"k", b"v", ttl_s=1800)
+        store.put(b"short", b"v", ttl_s=1)
+        for host in store.cluster.members.values():
+            host.set_clock(7200)
+        store.restart(*store.cluster.members.values())
+        store.wait(55)
+        for host in store.cluster.members.values():
+            host.set_clock(0)
+        store.wait(5)
+        assert store.get(b"k")
+        store.wait(40)
+        assert store.held() == {b"k"}
 
 
 @BOTH

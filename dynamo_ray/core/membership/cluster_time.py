@@ -4,8 +4,10 @@ Each member reads the system clocks of the nodes. Its time advances with its own
 and is corrected only if the clocks of most machines are earlier, or most are later. See the rule
 majority-time in docs/internals/invariants.md.
 
-Nodes on one machine share a clock, so even most clocks may jump. For `patience_s` after that, both
-the old and the new time count: puts and reads use the later one, and removals the earlier one.
+Nodes on one machine share a clock, so even most clocks may jump. Data is therefore removed by the
+*settled* time, which follows a jump forward only after `patience_s`. It never jumps back, because
+expired values would return; it runs a little slower instead. Puts and reads use the later of the
+settled time and the clocks.
 
 All times in this module are offsets: wall time minus this process's monotonic time, in seconds.
 """
@@ -17,6 +19,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from typing import NamedTuple
 
 TOLERANCE_S = 0.5  # a system clock that is this close to the cluster's time is used as it is
+SLEW = 0.01  # how much slower the time runs while most clocks are behind it
+PROBATION_S = 90.0  # after a whole cluster has started, its machines may still set their clocks
 
 
 class Reading(NamedTuple):
@@ -36,10 +40,15 @@ class ClusterTime:
         self._me, self._patience_s = me, patience_s
         self._machines: Mapping[bytes, Hashable] = {}
         self._readings: dict[bytes, Reading] = {}
-        self._own = 0.0
+        self._settled_at: dict[bytes, Reading] = {}  # for a node that has not settled, its clock
+        self._own = self._updated_s = 0.0
+        self.probation_until_s = 0.0
+        """Until this monotonic time, the member settles only on a time that another node has."""
         self._current: float | None = None
-        self._passed: float | None = None  # most clocks were at least this late
-        self._jump: tuple[float, Reading] | None = None  # its time, and the offsets since
+        self._passed: float | None = (
+            None  # most clocks, or most settled times, were at least this late
+        )
+        self._jump: tuple[float, float] | None = None  # its time, and the least offset since
         self.settled: float | None = None
         """The offset without recent jumps, or None until most clocks have agreed."""
         self.offset: float | None = None
@@ -63,16 +72,21 @@ class ClusterTime:
         """Set the nodes whose clocks count, with the machine of each."""
         self._machines = machines
         self._readings = {node: one for node, one in self._readings.items() if node in machines}
+        self._settled_at = {node: self._settled_at[node] for node in self._readings}
 
     def has_jumped(self, own: float) -> bool:
         """Return whether this member's system clock was set since the last `update`."""
         return abs(own - self._own) > TOLERANCE_S
 
+    def on_jump(self) -> None:
+        """Discard the readings, because it may be the monotonic clock that has jumped."""
+        self._readings, self._passed = {}, None
+
     def on_reading(self, node: bytes, clock: Reading, settled: Reading | None) -> None:
         """Record a node's system clock, and the time on which that node has settled, if any."""
         if node not in self._machines:
             return
-        self._readings[node] = clock
+        self._readings[node], self._settled_at[node] = clock, settled or clock
         # A starting member cannot tell by itself which of two clocks has jumped.
         if self.settled is None and settled is not None:
             is_right = abs(settled.nearest(self._own) - self._own) <= TOLERANCE_S
@@ -86,33 +100,46 @@ class ClusterTime:
         self._own = own
         if self._me in self._machines:
             self._readings[self._me] = Reading(own, own)
+            settled = own if self.settled is None else self.settled
+            self._settled_at[self._me] = Reading(settled, settled)
         if 2 * len(self._heard()) > len(set(self._machines.values())):
-            self._follow_majority()
+            self._follow_majority(now_s)
         if self._current is not None:
             self._settle(now_s, self._current)
             self.offset = max(
                 self._current, self._current if self.settled is None else self.settled
             )
+        self._updated_s = now_s
 
     def _heard(self) -> Counter[Hashable]:
         return Counter(self._machines[node] for node in self._readings)
 
-    def _follow_majority(self) -> None:
-        lows = sorted((one.low, node) for node, one in self._readings.items())
-        highs = sorted((one.high, node) for node, one in self._readings.items())
-        bounds = Reading(self._majority(reversed(lows)), self._majority(highs))
+    def _follow_majority(self, now_s: float) -> None:
+        clocks = self._bounds(self._readings)
         if self.settled is not None and self._current is not None:
-            self._current, self._passed = bounds.nearest(self._current), bounds.low
+            others = self._bounds(self._settled_at)
+            self._current = clocks.nearest(self._current)
+            self._passed = max(clocks.low, others.low)
+            # No member stays ahead of the clocks on its own.
+            self.settled = min(self.settled, max(self._current, others.high + TOLERANCE_S / 2))
             return
         # If the clocks are split evenly, the later time is safer: it shortens no new lifetime.
-        self._current = self._majority(lows)
-        if 2 * len(self._readings) <= len(self._machines):
-            return  # another node on this machine may know that its clock has jumped
-        self._passed = bounds.low
+        readings = self._readings.items()
+        self._current = self._majority(sorted((one.low, node) for node, one in readings))
+        # Another node on this machine may know that its clock has jumped.
+        if 2 * len(readings) <= len(self._machines) or now_s < self.probation_until_s:
+            return
+        self._passed, highs = clocks.low, sorted((one.high, node) for node, one in readings)
         if self._current <= self._majority(reversed(highs)) + TOLERANCE_S:
-            if abs(bounds.nearest(self._own) - self._own) <= TOLERANCE_S:
-                self._current = bounds.nearest(self._own)
+            if abs(clocks.nearest(self._own) - self._own) <= TOLERANCE_S:
+                self._current = clocks.nearest(self._own)
             self.settled = self._current
+
+    def _bounds(self, of: Mapping[bytes, Reading]) -> Reading:
+        """Return an offset that most machines have passed, and one that most have not."""
+        lows = sorted((of[node].low, node) for node in self._readings)
+        highs = sorted((of[node].high, node) for node in self._readings)
+        return Reading(self._majority(reversed(lows)), self._majority(highs))
 
     def _majority(self, offsets: Iterable[tuple[float, bytes]]) -> float:
         """Return the first of the nodes' `offsets` up to which they represent most machines."""
@@ -126,11 +153,11 @@ class ClusterTime:
     def _settle(self, now_s: float, current: float) -> None:
         if self.settled is None:
             return
-        if abs(current - self.settled) <= 2 * TOLERANCE_S:
-            self.settled, self._jump = current, None
+        if current <= self.settled + 2 * TOLERANCE_S:
+            slowest = self.settled - SLEW * (now_s - self._updated_s)
+            self.settled, self._jump = max(current, slowest), None
             return
-        began_s, seen = self._jump or (now_s, Reading(current, current))
-        seen = Reading(min(seen.low, current), max(seen.high, current))
-        self._jump = began_s, seen
+        began_s, least = self._jump or (now_s, current)
+        self._jump = began_s, min(least, current)
         if now_s - began_s >= self._patience_s:
-            self.settled, self._jump = seen.nearest(self.settled), None
+            self.settled, self._jump = min(least, current), None

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.cluster_time import PROBATION_S
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
@@ -103,6 +104,10 @@ class NodeServer(Member):
         self.rebuild = RebuildDriver(self, log, self.submit_local)
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
         self._backups = BackupDriver(self, log)
+        if any(replica.maps):
+            times = config.settings.times
+            probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
+            self.time.machine.probation_until_s = runtime.monotonic() + probation_s
         self.time.on_report = self._on_clock_report
         replica.knows_time, self._time_due_s = False, 0.0
         self.housekeeping = Housekeeping(self, log, registers, budget)

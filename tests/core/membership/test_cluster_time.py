@@ -18,11 +18,12 @@ def member(machines="abc", own=0):
 
 def errors_after(time, own, *others, now=0):
     """Read clocks with these errors. Return the errors of the times for reads and for removals."""
+    settled = time.settled and Reading(time.settled, time.settled)  # all nodes behave alike
     for node, error in enumerate(others, 1):
         if error is None:
             time.on_lost(node)
         else:
-            time.on_reading(node, Reading(TRUE + error, TRUE + error), None)
+            time.on_reading(node, Reading(TRUE + error, TRUE + error), settled)
     time.update(now, TRUE + own)
     times_ms = time.wall_ms((now + TRUE + own) * 1000, now), time.passed_ms(now)
     return tuple(one / 1000 - now - TRUE for one in times_ms)
@@ -45,18 +46,18 @@ def test_jump_of_the_own_clock_has_no_effect_even_before_the_next_update(error):
 
 
 @ERRORS
-def test_wrong_clock_moves_nothing_forward_while_the_third_node_is_down(error):
+def test_wrong_clock_moves_nothing_while_the_third_node_is_down(error):
     time = member()
     errors_after(time, 0, 0, 0)
     for hour in range(3):
-        assert errors_after(time, error, 0, None, now=hour * HOUR) == (0, min(0, error))
+        assert errors_after(time, error, 0, None, now=hour * HOUR) == (0, 0)
 
 
 @ERRORS
 def test_member_that_starts_with_a_wrong_clock_takes_the_time_of_a_running_node(error):
     time, right = member(own=error), Reading(TRUE, TRUE)
     time.on_reading(1, right, right)
-    assert errors_after(time, error) == (0, min(0, error))
+    assert errors_after(time, error) == (0, 0)
 
 
 @ERRORS
@@ -72,9 +73,26 @@ def test_nodes_on_one_machine_count_as_one_clock():
     assert errors_after(time, HOUR, HOUR, HOUR, 0, 0) == (0, 0)
 
 
-@ERRORS
-def test_jump_of_all_clocks_shortens_no_lifetime_until_it_has_lasted(error):
-    time, cautious = member("aaa"), (max(0, error), min(0, error))
+def test_time_does_not_go_back_with_all_clocks_but_meets_them_in_the_end():
+    time = member("aaa")
+    errors_after(time, 0, 0, 0)
+    for now in range(0, 8000, 100):
+        assert errors_after(time, -60, -60, -60, now=now) == (max(-60, -now / 100),) * 2
+
+
+def test_member_whose_monotonic_clock_has_jumped_returns_to_the_time_of_the_others():
+    time, right = member(), Reading(TRUE - HOUR, TRUE - HOUR)
+    errors_after(time, 0, 0, 0)
+    time.on_jump()
+    time.update(HOUR, TRUE - HOUR)
+    assert time.passed_ms(HOUR) == 0
+    for node in 1, 2:
+        time.on_reading(node, right, right)
+    assert errors_after(time, -HOUR, now=HOUR) == (-HOUR, -HOUR)
+
+
+def test_jump_of_all_clocks_removes_nothing_until_it_has_lasted():
+    time, error, cautious = member("aaa"), 2 * HOUR, (2 * HOUR, 0)
     errors_after(time, 0, 0, 0)
     assert errors_after(time, error, error, error) == cautious
     assert errors_after(time, 0, 0, 0, now=5) == (0, 0)
