@@ -85,9 +85,9 @@ def _replace(
 ) -> None:
     path = segment_path(number)
     later = [one for one in list_segments(disk) if one > number]
-    stop = _first(disk, owner, later[0]) if later else None
+    stop = first_position_in(disk, owner, later[0]) if later else None
     content = disk.read(path, 0, READ_BYTES_MAX)
-    first = _first(disk, owner, number)
+    first = first_position_in(disk, owner, number)
     if first is None:
         quarantine.replace(disk, path, "")
         return
@@ -99,7 +99,7 @@ def _replace(
     quarantine.replace(disk, path, path + BESIDE)
 
 
-def _first(disk: Disk, owner: StoreId, number: int) -> int | None:
+def first_position_in(disk: Disk, owner: StoreId, number: int) -> int | None:
     content = disk.read(segment_path(number), 0, READ_BYTES_MAX)
     first = first_position(content[:SEGMENT_BYTES], owner, number)
     if first is not None:

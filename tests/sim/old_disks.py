@@ -150,7 +150,9 @@ def old_disk_serves_nothing_while_cut_off_from_the_nodes() -> None:
             s.cluster.network.cut(old.name, other.name)
             s.cluster.network.cut(other.name, old.name)
         s.start()
-        assert s.holders() == [old] and "waits for" in advice_of(old)
+        assert s.holders() == [old] and not old.last.disk_check.may_serve
+        s.wait(3)
+        assert "waits for" in advice_of(old)
         s.cluster.network.heal_all()
         s.read_for(5)
         assert not s.holders()
@@ -294,6 +296,41 @@ def data_stays_if_all_logs_are_damaged() -> None:
         assert s.holders(b"live") == s.nodes
 
 
+def damaged_logs_keep_the_writes_that_the_third_owner_missed() -> None:
+    with story() as s:
+        *damaged, intact = s.nodes
+        s.put(b"first")
+        s.put(b"unrelated")
+        disks = [node.computer.disk for node in damaged]
+        logs = [disk.now[segment_path(list_segments(disk)[-1])] for disk in disks]
+        places = [len(log.content) - 6 for log in logs]
+        s.put()
+        s.delete_for_good()
+        intact.stop()
+        s.put(b"missed")
+        for node, log, at in zip(damaged, logs, places, strict=True):
+            node.stop()
+            node.was_damaged = node.is_damaged = True
+            log.content[at] ^= 1
+        s.start(6)
+        assert all("damaged log" in advice_of(node) for node in damaged)
+        assert s.holders(b"missed") == s.nodes
+
+
+def snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks() -> None:
+    with story(release=Level.BULK_ROUNDS) as s:
+        s.put()
+        snapshot = VolumeSnapshot(s.nodes[1])
+        _install(s, LATEST, s.nodes)
+        s.nodes[1].stop()
+        s.nodes[1].damage("wipe", "")
+        s.start()
+        s.delete_for_good()
+        snapshot.restore()
+        s.start()
+        assert not s.holders()
+
+
 def power_loss_is_no_alarm() -> None:
     with story(sync_s=1000.0) as s:
         for _ in range(10):
@@ -380,6 +417,8 @@ STORIES: tuple[Callable[[], None], ...] = (
     damaged_log_revives_nothing,
     repaired_log_revives_nothing,
     data_stays_if_all_logs_are_damaged,
+    damaged_logs_keep_the_writes_that_the_third_owner_missed,
+    snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks,
     power_loss_is_no_alarm,
     empty_or_full_disk_and_a_wrong_clock_are_no_alarm,
     rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is,

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.node.disk_history import Bookmark, DiskHistory
+from dynamo_ray.core.node.disk_history import OPEN_END, Bookmark, DiskHistory
 
 # A node that only coordinators reach serves after this long, so that a sole survivor is of use.
 ALONE_MS = 10_000
@@ -31,6 +31,8 @@ class Verdict(NamedTuple):
 
     is_old: bool  # False if the disk is merely damaged
     set_aside: frozenset[int]
+    keep_after: int = OPEN_END
+    """The log's records after this position stay: no removed tombstone can cover them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +217,11 @@ class DiskCheck:
             history, self._position = history.checked(0), 0
         else:
             history = replace(history, doubted_before=history.last_run)
-        verdict = Verdict(is_old, set_aside) if is_old or set_aside else None
+        # Unlike an old disk, a damaged one may hold the last copy of writes since the last removal.
+        known = self.state.required, *(report.required for report in self._reports.values())
+        positions = [of[self._me].data for of in known if self._me in of and not is_old]
+        keep_after = max(positions, default=OPEN_END)
+        verdict = Verdict(is_old, set_aside, keep_after) if is_old or set_aside else None
         filled = self._vouched() - set_aside
         self.state = replace(self.state, history=history, filled=filled, verdict=verdict)
         self.is_suspect = verdict is not None

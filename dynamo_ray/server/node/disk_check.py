@@ -92,10 +92,12 @@ class DiskCheckDriver:
         storage, votes = self._storage, self._registers.log
         # With a damaged file nothing can be compared, so the disk poses as a replacement.
         disk = self._random if storage.has_bad_bookmarks else storage.store.identity.created_ms
-        state = storage.bookmarks or Bookmarks(DiskHistory(disk))
         found = replace(storage.extent, votes=None)
         if votes is not None and len(votes.store.doubted) < self._member.ring.partitions:
             found = replace(found, votes=votes.store.position)
+        # A disk with data but without the file is from an earlier release, and replaces no other.
+        is_new = storage.has_bad_bookmarks or not (any(storage.maps) or found.votes)
+        state = storage.bookmarks or Bookmarks(DiskHistory(disk, is_new))
         history = state.history.limited_to(found).with_run(wall_ms(), self._random)
         return replace(state, history=history)
 

@@ -36,7 +36,7 @@ def save_bookmarks(disk: Disk, state: Bookmarks) -> None:
         "seen": sorted(one.to_bytes().hex() for one in state.seen.values()),
         "required": sorted(one.to_bytes().hex() for one in state.required.values()),
         "filled": sorted(state.filled),
-        "verdict": verdict and [verdict.is_old, sorted(verdict.set_aside)],
+        "verdict": verdict and [verdict.is_old, sorted(verdict.set_aside), verdict.keep_after],
     }
     write_checksummed(disk, PATH, content)
 
@@ -55,7 +55,7 @@ def load_bookmarks(disk: Disk) -> Bookmarks | None:
             for name in ("seen", "required")
         )
         row = stored["verdict"]
-        verdict = Verdict(row[0], frozenset(row[1])) if row else None
+        verdict = Verdict(row[0], frozenset(row[1]), row[2]) if row else None
         return Bookmarks(history, seen, required, frozenset(stored["filled"]), verdict)
     return None
 

@@ -5,21 +5,27 @@ The verdict stays in the file BOOKMARKS until all is done, and each step may be 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Any, cast
 
 from dynamo_ray.core.node.disk_check import Verdict
+from dynamo_ray.core.node.disk_history import OPEN_END
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
+from dynamo_ray.storage.codec import Columns, decode_payload
 from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.frames import CLOSED, Frame, scan
+from dynamo_ray.storage.loader import StateLoader
 from dynamo_ray.storage.log import NAME as SEGMENT
+from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import FOLDER, mark_voted
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
-from dynamo_ray.storage.repair import take_snapshot
+from dynamo_ray.storage.repair import first_position_in, take_snapshot
 from dynamo_ray.storage.store import Store
 
 
@@ -38,7 +44,7 @@ def apply_verdict(
         if verdict.set_aside:
             incarnation, backups = load_backed_up(disk)
             is_complete = incarnation == store.identity.incarnation
-            _set_aside(store, verdict.set_aside, options.now_ms, random8)
+            _set_aside(store, disk, verdict, options.now_ms, random8)
             disk.lock(LOCK)
             if is_complete:  # or the new incarnation would look like one of an earlier release
                 save_backed_up(disk, store.identity.incarnation, backups)
@@ -55,14 +61,30 @@ def _doubt_votes(disk: Disk, open_exact: Callable[[], Disk]) -> None:
                 identities.save(exact, replace(known, doubted=frozenset(range(known.partitions))))
 
 
-def _set_aside(store: Store, partitions: frozenset[int], now_ms: int, random8: bytes) -> None:
+def _set_aside(store: Store, disk: Disk, verdict: Verdict, now_ms: int, random8: bytes) -> None:
     found = store.recover()
-    for partition in partitions:
-        found.maps[partition] = {}
+    recent = StateLoader(len(found.maps), None)
+    for columns in () if verdict.is_old else _records_after(store, disk, verdict.keep_after):
+        recent.apply(columns)
+    for partition in verdict.set_aside:
+        found.maps[partition] = recent.maps[partition]
     store.new_incarnation(now_ms, random8)
     take_snapshot(store, found)
     store.release_log()
     store.close()
+
+
+def _records_after(store: Store, disk: Disk, position: int) -> Iterator[Columns]:
+    """Yield the records of the log's intact frames after `position`."""
+    numbers = list_segments(disk)
+    for number, following in zip_longest(numbers, numbers[1:]):
+        # Frames at or beyond the next segment's first position were left by a failed write.
+        stop = first_position_in(disk, store.owner, following) if following else None
+        for one in scan(disk.read(segment_path(number)), store.owner.seed, number):
+            if isinstance(one, Frame) and position < one.position < (stop or OPEN_END):
+                if one.kind != CLOSED:
+                    if columns := decode_payload(one.payload, store.identity.partitions):
+                        yield columns
 
 
 class _KeepingDisk:

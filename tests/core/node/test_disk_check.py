@@ -49,7 +49,9 @@ def test_data_is_set_aside_only_behind_a_required_bookmark() -> None:
 
 
 def test_damage_costs_only_its_partition_and_no_votes() -> None:
-    assert hear(restarted(Extent(10, 0, {1: 4})), at(10), at(5)) == Verdict(False, frozenset({1}))
+    assert hear(restarted(Extent(10, 0, {1: 4})), at(10), at(5)) == Verdict(
+        False, frozenset({1}), 5
+    )
 
 
 def test_lost_run_is_recognised_once_even_if_the_clock_was_set_back() -> None:

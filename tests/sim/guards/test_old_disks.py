@@ -92,6 +92,10 @@ MUTATIONS: dict[str, tuple[Mutation, Callable[[], None]]] = {
         stories.data_stays_if_all_logs_are_damaged,
     ),
     "holes in the log count": (skipped(Replay, "_on_hole"), stories.damaged_log_revives_nothing),
+    "a damaged log keeps its latest records": (
+        skipped(verdicts, "_records_after", ()),
+        stories.damaged_logs_keep_the_writes_that_the_third_owner_missed,
+    ),
     "a repair records holes": (
         skipped(repair, "record_damage"),
         stories.repaired_log_revives_nothing,
