@@ -266,6 +266,12 @@ PyObject *stored_register(PyObject *map, PyObject *key) {
 void prefetch_registers(PyObject *maps, const Timers *timers, PyObject *partitions, PyObject *keys,
                         Py_ssize_t row) {}
 
+/* These replace slabs.c, so that the real library can free this one's timers. */
+void *slab_alloc(size_t size) { return PyMem_Malloc(size); }
+void slab_free(void *item) { PyMem_Free(item); }
+size_t slab_item_size(size_t size) { return (size + 7) / 8 * 8; }
+void *slab_move(void *item, long long *budget) { return item; }
+
 static PyMethodDef functions[] = {{"propose", propose, METH_VARARGS},
                                   {"accept_all", accept_all, METH_VARARGS},
                                   {"propose_tombstones", propose_tombstones, METH_VARARGS},
@@ -304,7 +310,6 @@ def build_rules(folder: Path, mutants: Sequence[Mutant] = ()) -> Any:
     for file in files:
         (folder / "exact" / file).write_text("extern long mutant;\n" + mutated(file, mutants))
     units = ["rules.c", *(f"exact/{file}" for file in files if file.endswith(".c"))]
-    units.append(str(NATIVE / "table/slabs.c"))
     (folder / "formats.h").write_text(sources.formats_header())
     (folder / "rules.c").write_text(MODULE)
     flags = ["-O0", "-DNDEBUG", "-shared", "-fPIC", "-fvisibility=hidden"]

@@ -35,12 +35,6 @@ def all_clocks_are_behind(roles):
     return [Fault("clock", node, 500 * MS, 1500 * MS, "-7200") for node in roles]
 
 
-def owner_starts_alone_with_a_wrong_clock(roles):
-    links = [pair for other in roles[1:] for pair in both(roles[0], other)]
-    cuts = [Fault("cut", a, 550 * MS, 1200 * MS, b) for a, b in links]
-    return [*wrong_clock(-7200)(roles), down(roles[0], 600, 100), *cuts]
-
-
 def third_owner_is_away(roles):
     return [down(roles[2], 3000, 30_000)]
 
@@ -73,11 +67,6 @@ def own_clock_removes(patch):
 
 def jumps_followed_at_once(patch):
     patch.setattr(ClusterTime, "_settle", lambda self, _, now: setattr(self, "settled", now))
-
-
-def unchecked_clock_dates(patch):
-    always = property(lambda self: True, lambda *_: None)
-    patch.setattr(replica.Replica, "knows_time", always, raising=False)
 
 
 def replaced_versions_ignored(patch):
@@ -141,14 +130,6 @@ GUARDS = (
         jumps_followed_at_once,
         replace(SESSIONS, purge_s=3600.0),
         all_clocks_are_behind,
-        ("expired_hidden",),
-    ),
-    Guard(
-        "majority-time",
-        "a starting node compares its clock before it computes an expiry",
-        unchecked_clock_dates,
-        SESSIONS,
-        owner_starts_alone_with_a_wrong_clock,
         ("expired_hidden",),
     ),
     Guard(

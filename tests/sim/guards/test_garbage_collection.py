@@ -70,12 +70,10 @@ def third_owner_crashes_three_times(roles: Roles) -> list[Fault]:
 
 
 def hint_cannot_be_delivered(roles: Roles) -> list[Fault]:
-    """Crash an owner repeatedly and cut its link to its stand-in, so that a hint stays pending."""
-    link = [
-        Fault("cut", a, at_us=0, for_us=9000 * MS, other=b)
-        for a, b in ((roles[1], roles[3]), (roles[3], roles[1]))
-    ]
-    return [*(down(roles[1], at, 500) for at in (100, 1500, 3000)), *link]
+    """Cut an owner off from its stand-in, and briefly from coordinators, so that a hint stays."""
+    link = [Fault("cut", a, 300 * MS, 30_000 * MS, b) for a, b in both(roles[1], roles[3])]
+    away = [pair for name in ("c1", "c2") for pair in both(roles[1], name)]
+    return [*link, *(Fault("cut", a, 300 * MS, 2000 * MS, b) for a, b in away)]
 
 
 def second_owner_is_cut_off_from_coordinators(roles: Roles) -> list[Fault]:
@@ -91,11 +89,8 @@ def one_owner_crashes_and_another_is_cut_off(roles: Roles) -> list[Fault]:
     return [down(roles[0], 300, 400), *second_owner_is_cut_off_from_coordinators(roles)]
 
 
-def owner_and_stand_in_crash(roles: Roles) -> list[Fault]:
-    """Crash an owner, and later its stand-in, which still holds an undelivered hint."""
-    owner, stand_in = roles[1], roles[3]
-    link = [Fault("cut", a, for_us=14_000 * MS, other=b) for a, b in both(owner, stand_in)]
-    return [*link, down(owner, 100, 2000), down(stand_in, 2200, 9000)]
+def stand_in_crashes_with_a_hint(roles: Roles) -> list[Fault]:
+    return [*hint_cannot_be_delivered(roles), down(roles[3], 2400, 30_000)]
 
 
 def messages_for_tombstone_removal_are_delayed(roles: Roles) -> list[Fault]:
@@ -260,7 +255,7 @@ GUARDS = (
         "no tombstone is removed while any node is unreachable",
         unreachable_nodes_not_asked,
         replace(REAPING, operations=12, think_us=1000 * MS),
-        owner_and_stand_in_crash,
+        stand_in_crashes_with_a_hint,
         ("no_breach", "nothing_revived"),
     ),
     Guard(

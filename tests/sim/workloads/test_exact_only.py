@@ -82,6 +82,7 @@ def test_random_simulations_detect_each_injected_paxos_bug(rule: str, monkeypatc
 
 
 @needs_c
+@pytest.mark.usefixtures("python_allocator")
 def test_random_simulations_detect_a_missing_ballot_check_in_c_code(tmp_path, monkeypatch) -> None:
     def with_any_timers(file: str, mutants: list[Mutant]) -> str:
         # Nodes keep the real library's timers, which have the same layout but another type.
