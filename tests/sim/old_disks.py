@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.node.disk_check import ALONE_MS
@@ -21,6 +22,7 @@ from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.repair import repair_store
+from dynamo_ray.storage.store import Store
 
 KEY = b"key"
 TIMES: dict[str, Any] = dict(timeout_ms=300, timeout_max_s=0.3, linger_s=0.1, grace_s=0.1)
@@ -296,7 +298,7 @@ def data_stays_if_all_logs_are_damaged() -> None:
         assert s.holders(b"live") == s.nodes
 
 
-def damaged_logs_keep_the_writes_that_the_third_owner_missed() -> None:
+def damaged_logs_keep_the_writes_that_the_third_owner_missed(crashes: bool = False) -> None:
     with story() as s:
         *damaged, intact = s.nodes
         s.put(b"first")
@@ -312,9 +314,25 @@ def damaged_logs_keep_the_writes_that_the_third_owner_missed() -> None:
             node.stop()
             node.was_damaged = node.is_damaged = True
             log.content[at] ^= 1
-        s.start(6)
-        assert all("damaged log" in advice_of(node) for node in damaged)
+        release_log, doomed = Store.release_log, set(damaged if crashes else ())
+
+        def release_and_crash(store: Store) -> int:
+            released, node = release_log(store), s.cluster.current_host()
+            if node in doomed:
+                doomed.remove(node)
+                node.is_damaged = True
+                node.fail("killed")
+            return released
+
+        with mock.patch.object(Store, "release_log", release_and_crash):
+            s.start(6)
+        assert not doomed
+        assert crashes or all("damaged log" in advice_of(node) for node in damaged)
         assert s.holders(b"missed") == s.nodes
+
+
+def crashes_while_damaged_logs_are_set_aside_lose_nothing() -> None:
+    damaged_logs_keep_the_writes_that_the_third_owner_missed(crashes=True)
 
 
 def snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks() -> None:
@@ -419,6 +437,7 @@ STORIES: tuple[Callable[[], None], ...] = (
     data_stays_if_all_logs_are_damaged,
     damaged_logs_keep_the_writes_that_the_third_owner_missed,
     snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks,
+    crashes_while_damaged_logs_are_set_aside_lose_nothing,
     power_loss_is_no_alarm,
     empty_or_full_disk_and_a_wrong_clock_are_no_alarm,
     rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is,

@@ -1,6 +1,6 @@
 """Carries out the verdict on an old disk, before its node starts (core/node/disk_check.py).
 
-The verdict stays in the file BOOKMARKS until all is done, and each step may be repeated.
+The verdict stays in the file BOOKMARKS until the data is safe, and may be carried out again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import FOLDER, mark_voted
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
-from dynamo_ray.storage.ownership import LOCK, OpenOptions
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.repair import first_position_in, take_snapshot
 from dynamo_ray.storage.store import Store
 
@@ -45,10 +45,12 @@ def apply_verdict(
             incarnation, backups = load_backed_up(disk)
             is_complete = incarnation == store.identity.incarnation
             _set_aside(store, disk, verdict, options.now_ms, random8)
-            disk.lock(LOCK)
             if is_complete:  # or the new incarnation would look like one of an earlier release
                 save_backed_up(disk, store.identity.incarnation, backups)
         save_bookmarks(disk, replace(state, verdict=None))
+        if verdict.set_aside:  # only now, because a repetition would need the log's latest records
+            store.release_log()
+            store.close()
     return verdict
 
 
@@ -70,8 +72,6 @@ def _set_aside(store: Store, disk: Disk, verdict: Verdict, now_ms: int, random8:
         found.maps[partition] = recent.maps[partition]
     store.new_incarnation(now_ms, random8)
     take_snapshot(store, found)
-    store.release_log()
-    store.close()
 
 
 def _records_after(store: Store, disk: Disk, position: int) -> Iterator[Columns]:
