@@ -7,6 +7,7 @@ from dataclasses import asdict
 from typing import Any
 
 from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.core.membership.cluster_time import SLEW
 from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
 from dynamo_ray.monitor.formatting import duration, join_names, size
 
@@ -47,10 +48,15 @@ def wrong_clocks(status: Status) -> dict[str, dict[str, float]]:
 
 
 def clock_advice(status: Status) -> Iterator[str]:
+    behind_s = [-offset for one in status.nodes if (offset := one.clock_offset_s or 0) < 0]
+    advice = "check its time service (NTP)"
+    if 2 * len(behind_s) > len(status.nodes):
+        left = duration(min(behind_s) / SLEW)
+        advice = f"if most clocks were rightly set back, that time meets them by itself in {left}"
     for machine, members in wrong_clocks(status).items():
         offset_s = max(members.values(), key=abs)
         yield (
             f"the clock of machine {machine} ({join_names(list(members))}) is"
             f" {duration(max(1, abs(offset_s)))} {'ahead of' if offset_s > 0 else 'behind'} the"
-            " cluster's time; check its time service (NTP)"
+            f" cluster's time; {advice}"
         )

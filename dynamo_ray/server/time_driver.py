@@ -51,7 +51,8 @@ class TimeDriver:
         """Return the answer to a member that asks for this one's clock."""
         settled = self.machine.settled
         settled_s = None if settled is None else runtime.monotonic() + settled
-        return {"clock_s": runtime.wall_s(), "settled_s": settled_s}
+        left_s = max(0.0, self.machine.probation_until_s - runtime.monotonic())
+        return {"clock_s": runtime.wall_s(), "settled_s": settled_s, "probation_s": left_s}
 
     def on_placement(self, placement: Placement) -> None:
         view, members = placement.view, placement.ring.members
@@ -97,7 +98,8 @@ class TimeDriver:
             return
         now_s, clock_s, settled_s = runtime.monotonic(), report["clock_s"], report["settled_s"]
         settled = None if settled_s is None else Reading(settled_s - now_s, settled_s - sent_s)
-        self.machine.on_reading(node, Reading(clock_s - now_s, clock_s - sent_s), settled)
+        clock = Reading(clock_s - now_s, clock_s - sent_s)
+        self.machine.on_reading(node, clock, settled, sent_s + report["probation_s"])
         if not self.machine.has_jumped(_own_offset()):  # else the next tick asks all nodes again
             self._update()
         self.on_report(node, report)

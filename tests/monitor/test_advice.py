@@ -84,6 +84,12 @@ def test_node_full_of_dead_keys_allows_the_restart_that_frees_it(lacks, live_key
     assert any(restart_blockers({"n1": status}, 0)) == blocks
 
 
+def test_clocks_that_were_all_set_back_need_no_repair() -> None:
+    nodes = [node(name, clock_offset_s=-72.0) for name in ("n1", "n2", "n3")]
+    for text in said(sample(1, *nodes)):
+        assert "by itself in 2 h 0 min" in text and "NTP" not in text
+
+
 def test_machine_with_a_wrong_clock_is_named_once() -> None:
     wrong = {"machine": "east", "clock_offset_s": -7200.0}
     nodes = node("n1", address="10.0.0.1:7", clock_offset_s=0.0), node("n2", **wrong), node("n3")

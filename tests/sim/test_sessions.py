@@ -155,6 +155,17 @@ def test_new_node_computes_no_expiry_before_it_has_compared_its_clock(native, wa
         assert bool(store.get(b"k")) != waits
 
 
+def test_one_wrong_clock_does_not_move_the_time_of_a_cluster_that_has_just_started():
+    with simulated() as store:
+        store.put(b"k", b"v", ttl_s=1800)
+        store.restart(*store.cluster.members.values())
+        store.nodes[0].set_clock(7200)
+        store.nodes[2].stop()
+        store.wait(5)
+        store.restart(*store.cluster.coordinators)
+        assert store.get(b"k")
+
+
 def test_sessions_expire_for_good_after_all_clocks_were_set_back():
     with simulated(purge_s=30.0) as store:
         for host in store.cluster.members.values():
@@ -176,6 +187,8 @@ def test_cluster_that_starts_before_its_clocks_are_set_keeps_its_values(has_prob
         store.put(b"short", b"v", ttl_s=1)
         for host in store.cluster.members.values():
             host.set_clock(7200)
+        store.nodes[2].stop()
+        store.nodes[2].damage("wipe", "")  # a node that has nothing to lose must wait too
         store.restart(*store.cluster.members.values())
         store.wait(55)
         for host in store.cluster.members.values():

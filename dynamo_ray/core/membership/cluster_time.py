@@ -43,7 +43,7 @@ class ClusterTime:
         self._settled_at: dict[bytes, Reading] = {}  # for a node that has not settled, its clock
         self._own = self._updated_s = 0.0
         self.probation_until_s = 0.0
-        """Until this monotonic time, the member settles only on a time that another node has."""
+        """Until then, the settled time follows any jump of most clocks, and nothing is removed."""
         self._current: float | None = None
         self._passed: float | None = (
             None  # most clocks, or most settled times, were at least this late
@@ -63,7 +63,7 @@ class ClusterTime:
 
     def passed_ms(self, now_s: float) -> int:
         """Return a time that has certainly passed, for removing data, or 0 if none is known."""
-        if self._passed is None:
+        if self._passed is None or now_s < self.probation_until_s:
             return 0
         offset = self._passed if self.settled is None else min(self._passed, self.settled)
         return int((now_s + offset) * 1000)
@@ -82,7 +82,9 @@ class ClusterTime:
         """Discard the readings, because it may be the monotonic clock that has jumped."""
         self._readings, self._passed = {}, None
 
-    def on_reading(self, node: bytes, clock: Reading, settled: Reading | None) -> None:
+    def on_reading(
+        self, node: bytes, clock: Reading, settled: Reading | None, probation_until_s: float = 0.0
+    ) -> None:
         """Record a node's system clock, and the time on which that node has settled, if any."""
         if node not in self._machines:
             return
@@ -91,6 +93,7 @@ class ClusterTime:
         if self.settled is None and settled is not None:
             is_right = abs(settled.nearest(self._own) - self._own) <= TOLERANCE_S
             self._current = self.settled = settled.nearest(self._own) if is_right else settled.low
+            self.probation_until_s = probation_until_s
 
     def on_lost(self, node: bytes) -> None:
         self._readings.pop(node, None)
@@ -127,7 +130,7 @@ class ClusterTime:
         readings = self._readings.items()
         self._current = self._majority(sorted((one.low, node) for node, one in readings))
         # Another node on this machine may know that its clock has jumped.
-        if 2 * len(readings) <= len(self._machines) or now_s < self.probation_until_s:
+        if 2 * len(readings) <= len(self._machines):
             return
         self._passed, highs = clocks.low, sorted((one.high, node) for node, one in readings)
         if self._current <= self._majority(reversed(highs)) + TOLERANCE_S:
@@ -153,6 +156,8 @@ class ClusterTime:
     def _settle(self, now_s: float, current: float) -> None:
         if self.settled is None:
             return
+        if now_s < self.probation_until_s:
+            self.settled = current
         if current <= self.settled + 2 * TOLERANCE_S:
             slowest = self.settled - SLEW * (now_s - self._updated_s)
             self.settled, self._jump = max(current, slowest), None

@@ -104,7 +104,7 @@ class NodeServer(Member):
         self.rebuild = RebuildDriver(self, log, self.submit_local)
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
         self._backups = BackupDriver(self, log)
-        if any(replica.maps):
+        if storage.store.earlier_incarnation or storage.store.doubted:  # not a new cluster
             times = config.settings.times
             probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
             self.time.machine.probation_until_s = runtime.monotonic() + probation_s
