@@ -158,7 +158,8 @@ class MemoryRun:
         grown = (f"{name} {size - self._record.empty[name]:+.0f}" for name, size in memory.items())
         print(
             f"{at_s:5.0f} s ({at_s - second:.0f} late): {max(held.values(), default=0):9,} keys"
-            f" held, {live:9,} live, {len(self._sessions.problems)} wrong; MB: {', '.join(grown)}",
+            f" held, {live:9,} in Redis, {len(self._sessions.problems)} wrong;"
+            f" MB: {', '.join(grown)}",
             flush=True,
         )
 

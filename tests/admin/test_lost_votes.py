@@ -57,6 +57,7 @@ def test_linearizable_keys_are_served_again_once_the_operator_accepts_the_loss_o
                 await exact.put(f"k{number}", b"%d" % number)
 
             for name in ("n1", "n2"):
+                await until((tmp_path / name / "VOTED").exists)
                 await cluster.kill_node(name)
                 shutil.rmtree(tmp_path / name / "exact")
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)

@@ -144,9 +144,10 @@ async def test_twenty_clients_adding_to_a_large_set_never_compact_it_concurrentl
     compactions = slow_compactions(
         monkeypatch, 3
     )  # long enough for the others to use up the siblings
-    await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 20)
+    # They use them up only once. A second time may leave no room for a notice, by chance.
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 14)
     assert set(compactions) == {1}
-    assert await client.shared_set("set").read() == {LARGE, *range(400)}
+    assert await client.shared_set("set").read() == {LARGE, *range(280)}
 
 
 @pytest.mark.extended

@@ -14,7 +14,7 @@ from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from tests.cli.conftest import Command, Ran, soon
 from tests.server.node.test_exact_lifetimes import set_without_margin
-from tests.support.loopback import Threaded
+from tests.support.loopback import Threaded, until
 
 pytestmark = pytest.mark.extended
 
@@ -277,6 +277,7 @@ def test_where_and_verify_commands_report_whether_a_linearizable_key_has_a_quoru
 def test_status_names_a_node_that_lost_its_paxos_state(dr: Command, fragile: Threaded) -> None:
     cluster = fragile.cluster
     dr("put", "k", "v", "--exact")
+    fragile.run(until((cluster.folder / "n3" / "VOTED").exists))
     for name in ("n1", "n2", "n3"):
         fragile.run(cluster.kill_node(name))
     shutil.rmtree(cluster.folder / "n3" / "exact")

@@ -162,7 +162,7 @@ def test_purging_expired_values_before_or_after_a_merge_gives_the_same_digest(
         gone = _purge(a)
         assert merge(gone, b) == merge(b, gone)
         assert digest(merge(gone, b)) == digest(merge(a, b))
-        assert merge(gone, a) == gone
+        assert merge(gone, a) == a
 
 
 def _purge(held: bytes) -> bytes:

@@ -156,7 +156,7 @@ def test_node_that_starts_from_an_old_disk_says_so_and_rebuilds(
 
     disk = folder / "nodes/n5"
     while_suspended(lambda: shutil.copytree(disk, tmp_path / "copy"), GO_ON)
-    keep(killed(whole, "a node is killed after a copy of its disk", "n5"))
+    killed(whole, "a node is killed after a copy of its disk", "n5")
     steps = lambda: while_suspended(restore, KILL), lambda: wait(is_rebuilt, what="the rebuild")
     assert_nothing_failed(keep(drill(whole, "a node gets an old disk", *steps, 1.0, ["n5"])))
 

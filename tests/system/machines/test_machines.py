@@ -83,8 +83,10 @@ def a_spare(carts: Machines) -> Iterator[str]:
     before = set(carts.states())
     carts.store("node add -c carts --yes", timeout_s=MOVED_S)
     [added] = set(carts.states()) - before
-    yield added
-    carts.store(f"node remove {added} -c carts --yes", timeout_s=MOVED_S)
+    try:
+        yield added
+    finally:  # or one failure would fail the later tests too
+        carts.store(f"node remove {added} -c carts --yes", timeout_s=MOVED_S)
 
 
 def be_equal(carts: Machines) -> float:
