@@ -15,6 +15,10 @@ PLAN = Plan(
     timeout_ms=int(1000 * Times().timeout_s),
     timeout_max_s=Times().timeout_max_s,
     native=True,
+    # Slow heartbeats make hours cheap, and change no retention time.
+    heartbeat_s=2.0,
+    suspect_s=6.0,
+    tick_s=1.0,
     link_quality=LinkQuality(delay_us=100, tail_us=50),
 )
 
@@ -36,7 +40,7 @@ def sizes(restarts: int, rest_s: float) -> list[int]:
             if number:
                 world.run(rest_s)
                 owner.restart(0.1)
-                world.run(3)
+                world.run(10)
             world.call(worker.process, rewrite())
             found.append(len(owner.replica.maps[0][KEY]))
         assert not world.problems, world.problems
