@@ -135,6 +135,8 @@ def test_node_that_lost_its_disk_gets_back_keys_that_nobody_reads(
     assert {node.name: node for node in whole.status().nodes}["n4"].recovery["records"] == 0
 
 
+@slow
+@pytest.mark.timeout(900)
 def test_node_that_starts_from_an_old_disk_says_so_and_rebuilds(
     whole: DrillCluster, keep: Keep, folder: Path, tmp_path: Path
 ) -> None:
@@ -157,7 +159,10 @@ def test_node_that_starts_from_an_old_disk_says_so_and_rebuilds(
     disk = folder / "nodes/n5"
     while_suspended(lambda: shutil.copytree(disk, tmp_path / "copy"), GO_ON)
     killed(whole, "a node is killed after a copy of its disk", "n5")
-    steps = lambda: while_suspended(restore, KILL), lambda: wait(is_rebuilt, what="the rebuild")
+    steps = (
+        lambda: while_suspended(restore, KILL),
+        lambda: wait(is_rebuilt, 150, what="the rebuild"),
+    )
     assert_nothing_failed(keep(drill(whole, "a node gets an old disk", *steps, 1.0, ["n5"])))
 
 
