@@ -99,7 +99,7 @@ def answering_nodes(cluster: dynamo_ray.Cluster) -> list[Any]:
 
 
 class MemoryRun:
-    """One run of a workload, which fills `record`. Backups go to `folder`."""
+    """Runs a workload and fills `record`. Backups go to `folder`."""
 
     def __init__(
         self, cluster: dynamo_ray.Cluster, client: Any, redis: Any, record: Record, folder: Path

@@ -34,7 +34,7 @@ class Reading(NamedTuple):
 
 
 class ClusterTime:
-    """One member's estimate of the cluster's time."""
+    """Estimates the cluster's time at one member."""
 
     def __init__(self, me: bytes, patience_s: float) -> None:
         self._me, self._patience_s = me, patience_s

@@ -27,7 +27,7 @@ SLOTS_PER_LIFETIME = 4
 
 
 class Verdict(NamedTuple):
-    """What a node must do at its next start, before it loads its data."""
+    """The steps that a node must take at its next start, before it loads its data."""
 
     is_old: bool  # False if the disk is merely damaged
     set_aside: frozenset[int]
@@ -48,7 +48,7 @@ class Bookmarks:
 
 
 class Report(NamedTuple):
-    """What one node tells another."""
+    """The bookmarks that one node sends to another, to check both disks."""
 
     node: bytes
     own: Bookmark | None

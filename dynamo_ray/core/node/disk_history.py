@@ -55,7 +55,7 @@ def _least(one: int | None, other: int | None) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class DiskHistory:
-    """What a disk holds of each of its node's recent runs.
+    """The log positions that a disk has reached in each of its node's recent runs.
 
     A log's length alone would not do, because an old disk that runs unnoticed writes other records
     at the positions that it lacks.

@@ -1,4 +1,4 @@
-"""What the cluster's backups may contain, which decides whose tombstones must wait for `grace_s`.
+"""Records which keys a backup may contain, so that only their tombstones wait for `grace_s`.
 
 The writer ids of a node rise with each key that it begins. So it is enough to know, for each node,
 the highest writer id whose value was ever sent to a backup, and the time of the last backup. A key
@@ -20,7 +20,7 @@ TIME_BYTES = 8
 
 
 class BackedUp:
-    """One node's record of the backups. While it is UNKNOWN, they may contain anything."""
+    """A node's record of the backups. While it is UNKNOWN, they may contain anything."""
 
     def __init__(self) -> None:
         self.last_ms = UNKNOWN

@@ -56,7 +56,7 @@ class Due(NamedTuple):
 
 
 class Fate(IntEnum):
-    """What garbage collection does with a key. The order is that of the fields of Garbage."""
+    """The kind of garbage that a key holds. The order is that of the fields of Garbage."""
 
     DROPPABLE = 0  # it has expired, and needs no tombstone
     EXPIRED = 1  # it has an expired value to purge

@@ -62,7 +62,7 @@ class Sessions:
         self._keys[key] = Expected(value, *ends)
 
     async def check_all(self) -> None:
-        """Let the short TTLs end, then check and count all keys."""
+        """Wait for the short TTLs to end, then check and count all keys."""
         await asyncio.sleep(SHORT_S + ROUNDING_S)
         deadline = time.monotonic() + TIMEOUT_S
         for key, expected in self._keys.items():
