@@ -145,7 +145,7 @@ class _Change:
         self._reserved: Dot | None = None
         self._context = CONCURRENT  # covers this change's reservation and compaction notices
         self._notices: list[Dot] = []
-        self._volunteers = False  # to compact, although no compaction is due
+        self._was_refused = False  # for too many siblings
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' compactions
         self._lock: UpdateLock | None = None
         self._must_compact = False  # because the key has no room for another sibling
@@ -175,7 +175,7 @@ class _Change:
                     await self._make_room(refusal, tries)
                 return await self._attempt()
             except TooManySiblingsError as error:
-                refusal = error
+                refusal, self._was_refused = error, True
             if self._budget.is_exhausted:
                 break
         raise OverloadedError(1, "too many clients are changing this shared value at once")
@@ -209,11 +209,16 @@ class _Change:
     async def _add(self) -> None:
         assert self._reserved is not None
         unknown = None
-        if self._volunteers or policy.is_compaction_due(self._reserved):
+        is_due = policy.is_compaction_due(self._reserved)
+        # A slow compaction leaves the key nearly full. The first client to get in must announce the
+        # next one, or its further additions alone could leave no room for a notice.
+        if is_due or self._was_refused:
             # An addition must not depend on a read, so it goes on if the compaction fails.
             try:
                 await self._take_lock()
-                found, may_compact = await self._reserve_compaction(await self._get())
+                found, may_compact = await self._get(), False
+                if is_due or len(state_of(found).versions) >= policy.COMPACTION_SIBLINGS:
+                    found, may_compact = await self._reserve_compaction(found)
                 if may_compact:
                     await self._write(found, should_compact=True, must_compact=True)
                     return
@@ -416,7 +421,6 @@ class _Change:
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
         """Make room for a put that hit the sibling limit, by waiting or by merging siblings."""
         if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
-            self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
             return
         await self._take_lock()

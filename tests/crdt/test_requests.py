@@ -144,10 +144,9 @@ async def test_twenty_clients_adding_to_a_large_set_never_compact_it_concurrentl
     compactions = slow_compactions(
         monkeypatch, 3
     )  # long enough for the others to use up the siblings
-    # They use them up only once. A second time may leave no room for a notice, by chance.
-    await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 14)
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 20)
     assert set(compactions) == {1}
-    assert await client.shared_set("set").read() == {LARGE, *range(280)}
+    assert await client.shared_set("set").read() == {LARGE, *range(400)}
 
 
 @pytest.mark.extended
@@ -434,3 +433,25 @@ async def test_plain_put_is_refused_on_a_shared_set_that_was_deleted_and_recreat
     await cart.add("milk")
     with pytest.raises(TypeError, match="holds a shared set"):
         await client.put("cart", b"plain")
+
+
+@pytest.mark.extended
+@on_cluster(siblings=2 * policy.COMPACTION_SIBLINGS)
+async def test_refused_addition_compacts_a_key_that_is_still_nearly_full(
+    cluster, client, monkeypatch
+):
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 << 30)
+    shared, most = client.shared_set("set"), 2 * policy.COMPACTION_SIBLINGS
+    await shared.add(LARGE)
+    await shared.add(0)
+    found = await client.get("set")
+    for item in range(1, most - 1):
+        await shared.add(item)
+    refused = asyncio.ensure_future(shared.add("last"))
+    await asyncio.sleep(policy.RETRY_PAUSES_S[0])
+    assert not refused.done()
+    # A slow compaction ends, and frees one sibling.
+    await client.put("set", encode(compact(Kind.SET, state_of(found), decode)), found.context)
+    await refused
+    assert len((await client.get("set")).values) == 1
+    assert await shared.read() == {LARGE, "last", *range(most - 1)}

@@ -28,7 +28,6 @@ SMALL_BYTES = 4096
 # Additions fill the default number of siblings only while a compaction is under way. So one that is
 # refused first tries again after these pauses, which is much cheaper than a read.
 RETRY_PAUSES_S = 0.1, 0.2, 0.4, 0.8
-VOLUNTEERS = 1 / 8  # the share of such additions that then compact what came during that compaction
 NOTICE_S = 10.0  # after this long, the writer of a compaction notice is taken for dead
 STAGGER_S = 2.0  # the longest random wait before a compaction for whose notice there is no room
 RENEWAL_S = 3.0  # a change waits for another client's renewal at most one to two times this long
