@@ -26,6 +26,7 @@ from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.network import Network
 from dynamo_ray.sim.virtual.patching import simulated
 from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.options import Options
 from tests.sim.census import Census, census_of
@@ -165,7 +166,16 @@ class Deployment:
         # The size of one disk varies widely with the time of the node's last snapshots.
         day.resources["KiB on the fullest disk"] = max(disk_bytes) >> 10
         day.resources["connections"] = len(self.network._streams)
-        day.resources["timers"] = sum(not entry.cancelled() for *_, entry in self.world._timers)
+        day.resources["timers"] = self.count_timers()
+
+    def count_timers(self):
+        """Count the pending timers, except one timer for the deadlines of each open connection."""
+        # Whether a connection has that timer depends on gossip's random choice of peers.
+        callbacks = [entry.callback for *_, entry in self.world._timers if not entry.cancelled()]
+        deadlines = {
+            x for x in callbacks if getattr(x, "__func__", None) is Connection._expire_calls
+        }
+        return len(callbacks) - sum(one.__self__.closed_by is None for one in deadlines)
 
 
 class Program:

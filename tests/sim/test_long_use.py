@@ -37,8 +37,6 @@ def problems_of(days: list[Day]) -> list[str]:
     ]
     sizes = {name: [day.resources[name] for day in days] for name in days[-1].resources}
     sizes["events in an idle hour"] = [day.night_events // 20 for day in days]
-    # An idle cluster's count wanders by a few from day to day, which can look like steady growth.
-    sizes["timers"] = [count // 4 for count in sizes["timers"]]
     for process, last in days[-1].censuses.items():
         censuses = [day.censuses[process] for day in days]
         for name, size in last.sizes.items():
