@@ -9,6 +9,8 @@ writer, sorted by writer id. A row holds:
 3. The ranges of sequence numbers seen so far, as sorted, delta-encoded bounds.
 4. The sequence numbers of the current elements, sorted and delta-encoded.
 5. Those elements, in the same order.
+
+Storage nodes read the rows too, to decide which clock entries must stay (core/versions/pruning.py).
 """
 
 from __future__ import annotations

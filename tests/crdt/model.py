@@ -18,9 +18,15 @@ from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import INCARNATION_BYTES, NODE_BYTES
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import mark_in, mark_of, visible_state, with_mark
+from dynamo_ray.core.versions.garbage import Due, pruning_of
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import VersionBody, mint, retry_context
-from dynamo_ray.core.versions.pruning import idle_writers, without_writers
+from dynamo_ray.core.versions.pruning import (
+    digest_of_writers,
+    idle_writers,
+    with_dates,
+    without_writers,
+)
 from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.crdt.key import CrdtKey
@@ -31,6 +37,7 @@ from dynamo_ray.crdt.payloads import shared_contents
 KEY, MAC = b"key", bytes(CLOCK_AT)
 NODES = range(3)
 GET = "get"
+GRACE_S = 100
 
 
 class Put(NamedTuple):
@@ -99,6 +106,7 @@ class Copies:
         self.set = AsyncSharedSet(CrdtKey(client, KEY, Kind.SET, None))
         self.dict = AsyncSharedDict(CrdtKey(client, KEY, Kind.DICT, None))
         self.flag = AsyncSharedFlag(CrdtKey(client, KEY, Kind.FLAG, None))
+        self.now_ms = 1
         self.states = [None for _ in NODES]
         self._dots = [DotAllocator(bytes([node + 1]) * NODE_BYTES) for node in NODES]
         self._incarnations = count(1)
@@ -127,7 +135,7 @@ class Copies:
         if held and (earlier := version.dot_of(held, put.put_id) or mark_in(held, put.put_id)):
             return Written(MAC + retry_context(held, earlier, put.context)), None
         dot = dots.next_dot(KEY, held)
-        body = VersionBody(version.Kind.VALUE, 1, 0, put.put_id, put.payload)
+        body = VersionBody(version.Kind.VALUE, self.now_ms, 0, put.put_id, put.payload)
         state, delta, _ = mint(held, dot, put.context, body)
         if again:
             mark = mark_of(put.put_id, put.put_id)
@@ -158,6 +166,24 @@ class Copies:
             for node in NODES:
                 self.states[node] = pruned
                 self._dots[node].watch(KEY, held, pruned)
+
+    def sweep(self):
+        """Take the step of pruning that node 0 finds due, if all nodes confirm it. Return it."""
+        due = Due(0, 0, self.now_ms - GRACE_S * 1000, b"")
+        if None in self.states or not (step := pruning_of(version.decode(self.states[0]), due)):
+            return None
+        if (
+            len({digest_of_writers(x, step.writers) if step.is_busy else x for x in self.states})
+            > 1
+        ):
+            return None
+        for node, held in enumerate(self.states):
+            if step.only_dates:
+                self.states[node] = with_dates(held, step.writers, self.now_ms // 1000 + 1)
+            else:
+                self.states[node] = without_writers(held, step.writers)
+            self._dots[node].watch(KEY, held, self.states[node])
+        return step
 
     def step(self, call, node):
         """Answer the call's next request from `node` alone, and return the request."""

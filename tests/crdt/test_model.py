@@ -9,11 +9,9 @@ import pytest
 
 from dynamo_ray.core.versions.version import Kind
 from dynamo_ray.crdt.logic import compaction, policy
-from tests.crdt.model import GET, NODES, Call, Copies
+from tests.crdt.model import GET, GRACE_S, NODES, Call, Copies
 
 pytestmark = pytest.mark.extended
-
-STEPS = 90
 
 
 class History:
@@ -23,6 +21,8 @@ class History:
     has read. It "may remove" those that it saw removed already, and with thinning all earlier ones.
     """
 
+    STEPS, WEIGHTS = 90, (5, 16, 2, 3, 1, 1)
+
     def __init__(self, seed, thins=False):
         self.rng, self.copies, self.thins = Random(seed), Copies(), thins
         self.events = [frozenset() for _ in NODES]
@@ -31,8 +31,8 @@ class History:
 
     def run(self):
         actions = self.begin, self.advance, self.arrive, self.copy, self.restart, self.prune
-        for step in range(STEPS):
-            self.rng.choices(actions, (5, 16, 2, 3, 1, 1))[0](step)
+        for step in range(self.STEPS):
+            self.rng.choices(actions, self.WEIGHTS)[0](step)
             if not self.thins:  # a copy without the thinning compaction may keep a name for longer
                 self.check()
         while self.late:
@@ -152,13 +152,32 @@ class History:
             self.counts["hidden"] += any(v.kind == Kind.PURGED for v in self.copies.versions(node))
 
 
+class BusyHistory(History):
+    """A history whose clock is pruned while copies differ, and calls pause for up to `grace_s`."""
+
+    STEPS, WEIGHTS = 250, (5, 14, 2, 6, 2, 6)
+
+    def begin(self, step):
+        super().begin(step)
+        self.calls[-1].ends_ms = self.copies.now_ms + GRACE_S * 1000
+
+    def prune(self, _):
+        self.late.clear()
+        if self.rng.random() < 0.5:
+            self.converge()
+        self.copies.now_ms += self.rng.choice((1, 10, 60)) * 1000
+        self.calls = [one for one in self.calls if one.ends_ms > self.copies.now_ms]
+        if (step := self.copies.sweep()) and not step.only_dates:
+            self.counts["pruned in use" if step.is_busy else "pruned"] += 1
+
+
 def additions(events, *unless):
     """Return the (item, id) of each addition in `events` that has no event of these verbs."""
     added = {one[1:] for one in events if one[0] == "added"}
     return added - {one[1:] for one in events if one[0] in unless}
 
 
-def run_histories(monkeypatch, seeds, thins=False):
+def run_histories(monkeypatch, seeds, thins=False, history=History):
     counts = Counter()
     for name in ("_forgettable", "_surplus_repeats"):
         monkeypatch.setattr(compaction, name, counting(getattr(compaction, name), name, counts))
@@ -166,7 +185,7 @@ def run_histories(monkeypatch, seeds, thins=False):
         monkeypatch.setattr(policy, "COMPACTION_PERIOD", (1, 3, 61)[seed % 3])
         monkeypatch.setattr(policy, "SMALL_BYTES", (0, 250, 4096, 4096)[seed % 4])
         try:
-            counts.update(History(seed, thins).run())
+            counts.update(history(seed, thins).run())
         except AssertionError as error:
             raise AssertionError(f"seed {seed}: {error}") from error
     return counts
@@ -186,6 +205,12 @@ def test_every_replica_matches_a_reference_observed_remove_set(monkeypatch, seed
     twice = [f"{kind} minted twice" for kind in ("reservation", "change", "compaction")]
     assert counts["notice minted twice"], counts
     for case in (*twice, "abandoned", "hidden", "pruned", "_forgettable"):
+        assert counts[case] >= len(seeds) // 4, counts
+
+
+def test_replicas_match_the_reference_set_if_the_clock_is_pruned_during_use(monkeypatch, seeds):
+    counts = run_histories(monkeypatch, range(len(seeds)), history=BusyHistory)
+    for case in ("pruned in use", "pruned", "_forgettable"):
         assert counts[case] >= len(seeds) // 4, counts
 
 

@@ -308,6 +308,31 @@ def test_clock_of_a_key_that_never_rests_does_not_grow_with_restarts(native):
         assert store.size(b"k") == size
 
 
+@BOTH
+def test_shared_set_that_never_rests_does_not_grow_with_restarts(native):
+    async def change_for(seconds):
+        for item in range(seconds):
+            await cart.add(item)
+            await cart.discard(item)
+            await asyncio.sleep(1)
+
+    with simulated(**QUICK, grace_s=20.0, native=native, inline_serving=native) as store:
+        cart, sizes = store.client.shared_set(b"k"), []
+        store.call(cart.add("kept"))
+        store.restart(store.nodes[0])
+        store.call(change_for(1))
+        size = store.size(b"k")
+        store.wait(40)  # the idle key's clock loses the writer of "kept"
+        for _ in range(20):
+            store.restart(store.nodes[0])
+            store.call(change_for(5))
+            sizes.append(store.size(b"k"))
+        assert max(sizes[12:]) <= max(sizes[:12]) <= size + 8 * 100
+        store.call(change_for(45))
+        assert store.size(b"k") <= size + 30
+        assert store.call(cart.read()) == {"kept"}
+
+
 def test_clock_stays_bounded_under_regular_backups_and_none_brings_back_an_old_value():
     with simulated(**QUICK, grace_s=45.0) as store:
         backups, sizes = [], []

@@ -13,7 +13,16 @@ from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import NODE_BYTES
 from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, is_mark, visible_state
-from dynamo_ray.core.versions.pruning import idle_since_ms, idle_writers, writers_in
+from dynamo_ray.core.versions.pruning import (
+    IN_USE,
+    idle_since_ms,
+    idle_writers,
+    last_put_back_ms,
+    missing_writers,
+    relies_on_clock,
+    row_checksums,
+    writers_in,
+)
 from dynamo_ray.core.versions.self_contained import is_droppable, is_flagged
 from dynamo_ray.core.versions.version import (
     BEYOND,
@@ -33,10 +42,8 @@ from dynamo_ray.core.versions.version import (
 
 _VALUE = bytes((Kind.VALUE,))
 _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER))
-# Clients that merge such values take a pruned clock as proof that no older copy can reach them, not
-# even from a suspended client (rule lasting-removals).
-RELIES_ON_CLOCK = b"\x00\xffshared\x00"
 SPARE_ENTRIES = 2
+MAX_ENTRIES = 1000  # up to which writers are put back in a clock; a payload can name any number
 
 
 class Due(NamedTuple):
@@ -118,12 +125,12 @@ def pruning_of(state: State, due: Due) -> Pruning | None:
     idle, changed_ms = idle_writers(state), last_change_ms(state)
     if idle and changed_ms <= due.grace_ms:
         return Pruning(idle, False, False)
-    if any(one.payload.startswith(RELIES_ON_CLOCK) for one in state.versions):
-        return None
     # A put whose context still has a pruned entry is not self-contained, which costs more.
     is_self_contained = all(x.expiry_ms and is_flagged(x.dot.writer) for x in state.versions)
     if is_self_contained and len(idle) <= SPARE_ENTRIES:
         return None
+    if relies_on_clock(state):
+        return _pruning_of_shared(state, [x for x in idle if not is_mark(x)], due.grace_ms)
     # A mark may be needed for a duplicate at another owner, unless all have the same state.
     is_busy = changed_ms > due.quiet_ms
     dates = {x: idle_since_ms(state.clock, x) for x in idle if not (is_busy and is_mark(x))}
@@ -132,6 +139,24 @@ def pruning_of(state: State, due: Due) -> Pruning | None:
         return Pruning(tuple(free), False, is_busy)
     undated = tuple(writer for writer, at in dates.items() if not at)
     return Pruning(undated, True, is_busy) if undated and len(dates) > 1 else None
+
+
+def _pruning_of_shared(state: State, idle: list[bytes], grace_ms: int) -> Pruning | None:
+    """Return the next step for the clock of a shared value in use (rule lasting-removals)."""
+    if not idle or (rows := row_checksums(state)) is None:
+        return None
+    unused = [x for x in idle if rows.get(x) != IN_USE]
+    if unused and (missing := missing_writers(state.clock, rows)):
+        return Pruning(missing, True, True) if len(idle) + len(missing) <= MAX_ENTRIES else None
+    # Even without backups the wait is needed, because a suspended client may hold an old copy.
+    dates = {x: idle_since_ms(state.clock, x, rows.get(x, 0)) for x in unused}
+    free = tuple(writer for writer, at in dates.items() if 0 < at <= grace_ms)
+    # Such a client's context lacks the writers that were put back since, and a stand-in would
+    # store its write with no other clock.
+    if free and last_put_back_ms(state.clock) <= grace_ms:
+        return Pruning(free, False, True)
+    undated = tuple(writer for writer, at in dates.items() if not at)
+    return Pruning(undated, True, True) if undated else None
 
 
 def is_plain_value(state: bytes) -> bool:

@@ -43,9 +43,11 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
     """Return the ids of the writers whose entries have all been permanently removed from a CRDT."""
-    # The store prunes a key's clock only once all owners hold the same state, and no other copy
-    # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
-    # copy includes that sibling's removals. A pruned writer id mints no more (rule new-dots).
+    # The store prunes an idle key's clock only once all owners hold the same state, and no other
+    # copy exists (rule bounded-clocks). If that has happened since a sibling was compacted, every
+    # other copy includes that sibling's removals. Before it prunes a key in use, the store makes
+    # sure that the clock has every writer whose removals are still needed (rule lasting-removals).
+    # A pruned writer id mints no more (rule new-dots).
     return {
         writer
         for value in values

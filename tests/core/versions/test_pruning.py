@@ -2,9 +2,14 @@
 
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
-from dynamo_ray.core.versions.garbage import RELIES_ON_CLOCK, Due, Pruning, pruning_of
+from dynamo_ray.core.versions.garbage import Due, Pruning, pruning_of
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.pruning import digest_of_writers, idle_since_ms, with_dates
+from dynamo_ray.core.versions.pruning import (
+    RELIES_ON_CLOCK,
+    digest_of_writers,
+    idle_since_ms,
+    with_dates,
+)
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.crdt.logic.header import MAGIC
 from tests.core.histories import dot, seen, state, version, writer
@@ -40,7 +45,7 @@ def test_marks_of_a_busy_key_stay():
     assert pruning(marked, quiet_ms=49_999) == Pruning(IDLE, only_dates=False, is_busy=True)
 
 
-def test_clock_of_a_shared_value_is_pruned_only_after_an_idle_grace_period():
+def test_clock_of_a_shared_value_of_unknown_format_is_pruned_only_after_an_idle_grace_period():
     assert RELIES_ON_CLOCK == MAGIC
     shared = state(LIVE._replace(payload=MAGIC), also_seen=[dot("b", 1)])
     assert pruning(shared, grace_ms=49_999) is None and pruning(shared, grace_ms=50_000)

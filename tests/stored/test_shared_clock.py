@@ -1,0 +1,19 @@
+"""Tests that the stored clock of a shared value in use keeps its meaning.
+
+`shared_clock/state.bin` is the state of a set, and is never regenerated. One writer was dated at
+61 s. Another, whose item is live, was put back in the clock at 111 s.
+"""
+
+from pathlib import Path
+
+from dynamo_ray import shared_contents
+from dynamo_ray.core.versions import pruning
+from dynamo_ray.core.versions.version import decode
+
+
+def test_stored_dates_and_put_back_writers_of_a_shared_value_are_understood() -> None:
+    state = decode((Path(__file__).parent / "shared_clock" / "state.bin").read_bytes())
+    rows, (put_back, dated) = pruning.row_checksums(state), pruning.idle_writers(state)
+    assert shared_contents(state.versions[0].payload) == {"milk"}
+    assert rows[put_back] == pruning.IN_USE and pruning.last_put_back_ms(state.clock) == 111_000
+    assert pruning.idle_since_ms(state.clock, dated, rows[dated]) == 61_000
