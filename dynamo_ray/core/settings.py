@@ -39,9 +39,9 @@ class Durability(Enum):
 class Limits:
     """A cluster's size limits for client requests, and its rate limits for background work.
 
-    `repair_bytes` limits anti-entropy, and `transfer_bytes` limits how fast a node sends partitions
-    to their new owners. Both are in bytes per second. See the rule background-budget in
-    docs/internals/invariants.md.
+    `repair_bytes` limits anti-entropy and rebuilds, and `transfer_bytes` limits how fast a node
+    sends partitions to their new owners. Both are in bytes per second. See the rule
+    background-budget in docs/internals/invariants.md.
     """
 
     # Size limits do not apply to data that nodes copy among themselves (rule bounded-resources).
@@ -56,8 +56,8 @@ class Limits:
     queued_bytes: int = 64 * MIB
     hint_bytes: int = 1024 * MIB
     remembered_puts: int = 1_000_000
-    repair_bytes: int = 8 * MIB
-    transfer_bytes: int = 16 * MIB
+    repair_bytes: int = 256 * MIB
+    transfer_bytes: int = 256 * MIB
 
 
 @dataclass(frozen=True, slots=True)

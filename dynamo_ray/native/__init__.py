@@ -10,7 +10,7 @@ import logging
 import os
 import zlib
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,11 +22,13 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.native.blocks import CompiledFingerprints, CompiledImporter
 from dynamo_ray.native.bulk_rules import CompiledBulkRules, CompiledGarbageRules
 from dynamo_ray.native.sources import checksum_of
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Coordinator, Library
+    from dynamo_ray.native._compiled import Node as NodePath
 
 _log = logging.getLogger("dynamo_ray.native")
 
@@ -108,7 +110,8 @@ class CompiledNode:
     def __init__(self, node: Node, settings: Settings, compiled: Library) -> None:
         self._node = node
         limits, mint_ms = settings.limits, int(settings.times.max_message_lifetime_s / 2 * 1000)
-        self.path = self._compiled = compiled.Node(
+        new_path = partial(
+            compiled.Node,
             node.replica.maps,
             FastResults,
             mint_ms,
@@ -116,7 +119,13 @@ class CompiledNode:
             limits.siblings,
             limits.sibling_bytes,
         )
+        self.path = self._compiled = new_path()
         node.replica.puts.use_map_type(new_map)
+        self.fingerprints = CompiledFingerprints(node.replica.maps)
+        # Blocks have batches of their own, which need neither epochs nor the time.
+        blocks = new_path()
+        begin = partial(self._open, blocks, (None,) * len(node.replica.maps), 0, 0)
+        self.importer = CompiledImporter(compiled, blocks, begin, node.replica.puts)
         self._exact: ExactOwner | None = None
         self._library = compiled
         self.hasher = CompiledHasher(compiled)
@@ -142,9 +151,16 @@ class CompiledNode:
             return False
         if self._node.exact is not self._exact:
             self._begin_exact()
+        epochs = self._epochs(ring) if self._node.source.closed else ring.epochs
+        self._open(self._compiled, epochs, now_ms, wall_ms)
+        return True
+
+    def _open(
+        self, path: NodePath, epochs: tuple[bytes | None, ...], now_ms: int, wall_ms: int
+    ) -> None:
         replica = self._node.replica
         dots, (young, old) = replica.dots, replica.puts.generations
-        self._compiled.begin(
+        path.begin(
             dots.prefix,
             dots.last,
             dots.ended,
@@ -152,7 +168,7 @@ class CompiledNode:
             old,
             replica.owned,
             replica.doubted,
-            self._epochs(ring) if self._node.source.closed else ring.epochs,
+            epochs,
             replica.hints.of_key,
             replica.hints.room,
             replica.delta_threshold,
@@ -162,7 +178,6 @@ class CompiledNode:
             replica.expired_ms,
             replica.pruned.of_key,
         )
-        return True
 
     def _begin_exact(self) -> None:
         self._exact = exact = self._node.exact

@@ -85,6 +85,7 @@ class Library(Hashable, Protocol):
     def accept_all(
         self, acceptor: _Fields, following: bytes, columns: _Fields, now_ms: int, /
     ) -> Updates | None: ...
+    def are_canonical(self, states: Sequence[bytes], /) -> bool: ...
     def mark_stale(self, stale: dict[int, bytearray], dirty: list[DirtyKeys], /) -> None: ...
     def find_stale(
         self, keys: Sequence[bytes], start: int, stop: int, stale: Buffer, /
@@ -121,6 +122,29 @@ class Table(_Map):
     tombstone_memory: int
     tombstones: int
     expiring: int
+    hashed: int
+    def refresh(self, keys: int, size: int, /) -> bool: ...
+    def digests(self, width: int, /) -> bytes: ...
+    def fingerprints(self, leaves: bytes, /) -> bytes: ...
+    def select(
+        self,
+        leaves: bytes,
+        known: bytes,
+        after: bytes,
+        only_deleted: bool,
+        most: int,
+        expired_ms: int,
+        /,
+    ) -> list[bytes]: ...
+    @staticmethod
+    def read_block(
+        tables: list[_Map],
+        partitions: list[int],
+        keys: list[bytes],
+        max_bytes: int,
+        logged: dict[bytes, bytes | None],
+        /,
+    ) -> tuple[list[bytes], list[int], list[bytes], int, int]: ...
     def listed(self) -> Sequence[bytes]: ...
     def garbage(
         self, end: int, count: int, expired_ms: int, quiet_ms: int, grace_ms: int, backups: bytes, /
@@ -167,6 +191,9 @@ class Node:
         /,
     ) -> None: ...
     def set_time_offset(self, offset_s: float, /) -> None: ...
+    def merge_block(
+        self, keys: list[bytes], partitions: list[int], states: list[bytes], row: int, /
+    ) -> int: ...
     def begin_exact(
         self,
         maps: list[_Map],

@@ -24,6 +24,16 @@ PyObject *entries(PyObject *module, PyObject *args);
 /* The method `garbage` of a Table, for core/repair/sweep.py. */
 PyObject *table_garbage(PyObject *table, PyObject *args);
 
+/* The methods of a Table for core/replica/fingerprints.py and blocks.py. */
+PyObject *table_refresh(PyObject *table, PyObject *args);
+PyObject *table_digests(PyObject *table, PyObject *width);
+PyObject *table_fingerprints(PyObject *table, PyObject *leaves);
+PyObject *table_select(PyObject *table, PyObject *args);
+PyObject *table_read_block(PyObject *unused, PyObject *args);
+
+/* The validation of a block, for blocks.py. */
+PyObject *are_canonical(PyObject *module, PyObject *states);
+
 /* Log writing and recovery for storage/log.py and storage/recovery.py. */
 PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);

@@ -10,6 +10,8 @@ static PyMethodDef functions[] = {
     {"entries", entries, METH_VARARGS,
      "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
      "Return (encoded bytes, index of the next key, bytes of states hashed)."},
+    {"are_canonical", are_canonical, METH_O,
+     "Return True if a list has only valid states, or False if Python must check it."},
     {"record_frame", record_frame, METH_VARARGS,
      "Encode records as a log frame, or return None if Python must do it."},
     {"fill", fill, METH_VARARGS,

@@ -45,6 +45,16 @@ def uptime_s() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
+def thread_times_s() -> tuple[float, float]:
+    """Return this thread's CPU time and its time spent waiting for a CPU, both in seconds."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            ran_ns, waited_ns, _ = map(int, file.read(128).split())
+    except (OSError, ValueError):  # not every kernel provides this
+        return time.thread_time(), 0.0
+    return ran_ns / 1e9, waited_ns / 1e9
+
+
 def rng() -> Random:
     """Return the process-wide random number generator. It is not suitable for secrets."""
     return _random

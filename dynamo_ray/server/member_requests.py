@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.kinds import COPY
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.peers import Peer
@@ -35,7 +36,10 @@ def ask(
         on_end(Failure.UNSENT)
         return 0
     connection = peer.connection
+    fields: tuple[Any, ...]
     fields = (connection.remote_expiry(int(timeout_s * 1000)), epoch, *to_fields(message))
+    if message.KIND == COPY:  # it has no deadline, and its epoch comes last
+        fields = (*fields[2:], epoch)
     return connection.call(message.KIND, fields, decoding(on_end), on_end, timeout_s + straggler_s)
 
 

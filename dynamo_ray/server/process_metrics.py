@@ -14,6 +14,7 @@ from contextlib import suppress
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.native import module
+from dynamo_ray.process import runtime
 from dynamo_ray.process.memory import PAGE
 
 
@@ -23,7 +24,7 @@ class ProcessMetrics:
 
     def metrics(self) -> dict[str, Rows]:
         """Return this process's metrics by name. Must be called from the event loop's thread."""
-        ran_s, waited_s = _thread_s()
+        ran_s, waited_s = runtime.thread_times_s()
         ray = getattr(sys.modules.get("ray"), "__version__", "")
         lane = "Python" if module() is None else "native"
         rows: dict[str, Rows] = {
@@ -38,15 +39,6 @@ class ProcessMetrics:
             pages = _read("/proc/self/statm").split()
             rows["process_resident_memory_bytes"] = [[int(pages[1]) * PAGE]]
         return rows
-
-
-def _thread_s() -> tuple[float, float]:
-    """Return this thread's CPU time and its time spent waiting for a CPU, both in seconds."""
-    try:
-        ran_ns, waited_ns, _ = map(int, _read("/proc/thread-self/schedstat").split())
-    except (OSError, ValueError):  # not every kernel provides this
-        return time.thread_time(), 0.0
-    return ran_ns / 1e9, waited_ns / 1e9
 
 
 def _started_at() -> float:

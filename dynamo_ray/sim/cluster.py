@@ -12,13 +12,12 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.messages import Merge, Merged
-from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.sim.checkers.history import Write
 from dynamo_ray.sim.checkers.instruments import install
-from dynamo_ray.sim.checkers.witness import DURABLE_KINDS, Witness, witness_of
+from dynamo_ray.sim.checkers.witness import CHECKED_AT_SENDER, DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
@@ -184,9 +183,9 @@ class SimCluster(Hosts):
             if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
                 if isinstance(sender := self.members.get(stream.other.host), NodeHost):
                     witness_of(sender).delivered_to |= dict.fromkeys(request.keys, stream.host)
-        if frame.kind == Accept.KIND:
+        if frame.kind in CHECKED_AT_SENDER:
             if isinstance(receiver := self.members.get(stream.other.host), NodeHost):
-                witness_of(self.node(stream.host)).check_bulk_round(receiver)
+                witness_of(self.node(stream.host)).check_sent(receiver, frame.kind)
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
         if self.trace is not None and (message := frame.message) is not None:

@@ -270,7 +270,7 @@ def test_value_undone_by_a_restore_does_not_return_by_hinted_handoff(
         await site.back_up()
         owners = cluster.owners_of(b"k")
         with monkeypatch.context() as patch:
-            patch.setattr("dynamo_ray.core.replica.replica.Replica._deliver", lambda *_: [])
+            patch.setattr("dynamo_ray.core.replica.replica.Replica.deliver", lambda *_: [])
             for name in owners:
                 await cluster.kill_node(name)
             await asyncio.sleep(3)

@@ -47,7 +47,7 @@ def forget(server: NodeServer, count: int) -> int:
         keys = list(of)[: count - gone]
         for key in keys:
             del of[key]
-        server.node.replica.forest.on_changed([partition] * len(keys), keys)
+        server.node.replica._on_changed([partition] * len(keys), keys)
         gone += len(keys)
     return gone
 
@@ -178,7 +178,7 @@ def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
             def arrive() -> None:
                 for partition, of in enumerate(before):
                     replica.maps[partition].update(of)
-                    replica.forest.on_changed([partition] * len(of), list(of))
+                    replica._on_changed([partition] * len(of), list(of))
 
             asyncio.get_running_loop().call_later(0.5, arrive)
             assert (await verify(client.session, cluster.credentials)).are_equal

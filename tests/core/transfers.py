@@ -11,7 +11,13 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
+from dynamo_ray.core.membership.membership import (
+    NODE_ROLE,
+    MemberRecord,
+    Slot,
+    TransferRequest,
+    View,
+)
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import (
@@ -19,6 +25,7 @@ from dynamo_ray.core.messages.effects import (
     Grant,
     Persist,
     Publish,
+    RecordComplete,
     SendReply,
     SendToPeer,
     Wake,
@@ -49,8 +56,8 @@ def keys(count: int, of: str = "k") -> Held:
     return {f"{of}{i:04}".encode(): value_of(i) for i in range(count)}
 
 
-def settings_of(ring: Ring) -> Settings:
-    return Settings(n=ring.copies, r=1, w=1, partitions=ring.partitions, times=TIMES)
+def settings_of(ring: Ring, w: int = 1) -> Settings:
+    return Settings(n=ring.copies, r=1, w=w, partitions=ring.partitions, times=TIMES)
 
 
 def transfer_request(target: bytes, generation: int = 0, stamp: bytes = b"1") -> TransferRequest:
@@ -60,8 +67,12 @@ def transfer_request(target: bytes, generation: int = 0, stamp: bytes = b"1") ->
 class World:
     """A cluster of node state machines with their disks and a record of all sent messages."""
 
-    def __init__(self, ring: Ring, held: Mapping[bytes, list[Held]], **known: Any) -> None:
-        self.settings = settings_of(ring)
+    is_earlier_release = False
+
+    def __init__(
+        self, ring: Ring, held: Mapping[bytes, list[Held]], w: int = 1, **known: Any
+    ) -> None:
+        self.settings = settings_of(ring, w)
         begun = placement(ring, self.settings).learn(View(**known))
         self.partitions = ring.partitions
         self.placements: dict[bytes, Placement] = {m.node: begun for m in ring.members}
@@ -77,6 +88,7 @@ class World:
         self.answers: list[Any] = []
         self.published: list[tuple[bytes, Mapping[int, Slot]]] = []
         self.on_sent: Callable[[Any], object] = lambda message: None  # test hook, called on send
+        self.altered: Callable[[Any], Any] = lambda reply: reply  # what becomes of a peer's reply
         self.lost: tuple[type[Any], ...] = ()  # request types that are dropped
         self.muted: tuple[type[Any], ...] = ()  # answer types that are dropped
         self.stalled: set[bytes] = set()  # nodes whose log appends are delayed
@@ -87,6 +99,8 @@ class World:
         self._wakes: list[tuple[int, bytes]] = []  # (due time in ms, node)
         for node in self.placements:
             self.start(node)
+        if self.is_earlier_release:
+            self.use_earlier_release()
 
     def start(self, node: bytes) -> None:
         """Start or restart a node from its disk and its last view."""
@@ -99,6 +113,16 @@ class World:
             replica, self.settings, self.placements[node], dict(self.granted[node])
         )
         self.nodes[node].on_incarnation(incarnation(self.runs))
+
+    def use_earlier_release(self) -> None:
+        """Make the nodes take each other for a release without blocks."""
+        records = {
+            one.node: MemberRecord(incarnation(1), 0, one.node, NODE_ROLE, one.name, "", 0)
+            for one in MEMBERS
+        }
+        for node in self.nodes:
+            self.learn(node, View(records=records))
+            assert self.nodes[node].replica.without_blocks
 
     def tick(self, *nodes: bytes, passed_ms: int = TICK_MS) -> None:
         """Advance the time and tick the given nodes, or all nodes if none is given."""
@@ -176,6 +200,11 @@ class World:
     def kinds(self) -> list[str]:
         return [type(message).__name__ for _, message in self.sent]
 
+    @property
+    def steps(self) -> list[str]:
+        """The kinds of the sent messages, under names that are the same for all releases."""
+        return [kind.removesuffix("Leaves").removesuffix("Block") for kind in self.kinds]
+
     def _perform(self, at: bytes, effect: Any) -> list[tuple[bytes, list[Any]]]:
         node = self.nodes[at]
         is_for_disk = isinstance(effect, Persist | Grant | Publish)
@@ -199,6 +228,10 @@ class World:
             if is_durable:
                 self.granted[at][effect.partition] = effect.slot, effect.generation
             return [(at, node.on_granted(effect, is_durable))]
+        elif isinstance(effect, RecordComplete):
+            if at not in self.full:
+                node.replica.doubted -= effect.partitions
+            node.rebuild.on_recorded()
         elif isinstance(effect, SendReply):
             return self._answer(at, effect)
         return []
@@ -218,7 +251,7 @@ class World:
             self.answers.append(effect.message)
             return []
         asker, _, request = effect.to
-        reply = None if isinstance(effect.message, self.muted) else effect.message
+        reply = None if isinstance(effect.message, self.muted) else self.altered(effect.message)
         return [(asker, self.nodes[asker].on_peer(at, request, reply, self.now_ms))]
 
     def _publish(self, at: bytes, effect: Publish) -> list[tuple[bytes, list[Any]]]:

@@ -48,6 +48,8 @@ class Level(IntEnum):
     """Owners accept all exact writes of a request in one Paxos round (since release 0.7)."""
     EARLY_REMOVAL = 11
     """Nodes compare clocks, recognise old disks, and remove dead keys early (since release 0.7)."""
+    BLOCKS = 12
+    """Nodes compare fingerprints, and exchange what differs in blocks (since release 0.7)."""
 
 
 LATEST = max(Level)

@@ -117,6 +117,13 @@ class Grant:
 
 
 @value
+class RecordComplete:
+    """Effect: record on disk that `partitions` are rebuilt, then call `Rebuild.on_recorded`."""
+
+    partitions: frozenset[int]
+
+
+@value
 class ExchangeViews:
     """Effect: exchange membership views with `node`, which disagrees on a partition's owners."""
 
@@ -165,7 +172,7 @@ class Done:
     outcome: PutOutcome | GetOutcome
 
 
-_Direct = Persist | PersistVotes | Renew | Publish | Grant | ExchangeViews | Wake
+_Direct = Persist | PersistVotes | Renew | Publish | Grant | RecordComplete | ExchangeViews | Wake
 NodeEffect = SendReply | SendToPeer | Fsync | _Direct
 """All that a storage node's server performs."""
 Effect = Reply | Send[NodeRequest] | _Direct

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.values import value
 
 
@@ -63,6 +64,66 @@ class Scan:
     KIND: ClassVar[int] = 36
     partition: int
     after: bytes
+
+
+@value
+class CompareLeaves:
+    """A request for the leaves of a partition's hash tree, unless its root is `root`.
+
+    `keys` is the sender's number of keys. `root` is b"" while the sender is still hashing.
+    """
+
+    KIND: ClassVar[int] = 84
+    partition: int
+    keys: int
+    root: bytes
+
+
+@value
+class LeafDigests:
+    """The leaves of a hash tree for `keys` keys, which is the larger count of the two nodes.
+
+    `digests` is b"" if the roots are equal, and None while either node is still hashing.
+    """
+
+    KIND: ClassVar[int] = 85
+    digests: bytes | None
+    keys: int
+    complete: bool
+
+
+@value
+class ListFingerprints:
+    """A request for the fingerprints in some leaves. `leaves` has a flag for each of the tree's."""
+
+    KIND: ClassVar[int] = 86
+    partition: int
+    leaves: bytes
+
+
+@value
+class FingerprintList:
+    KIND: ClassVar[int] = 87
+    fingerprints: bytes
+
+
+@value
+class FetchBlock:
+    """A request for the next block of a Selection (replica/fingerprints.py), as a `Copied`."""
+
+    KIND: ClassVar[int] = 88
+    partition: int
+    leaves: bytes
+    known: bytes
+    after: bytes
+    only_deleted: bool
+
+
+@value
+class MergeBlock(Merge):
+    """A merge that belongs to a recovery, and so does not count as a client's request."""
+
+    KIND: ClassVar[int] = 89
 
 
 @value

@@ -39,6 +39,7 @@ from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compare,
     Compared,
+    CompareLeaves,
     CompareSubtrees,
     Confirm,
     Confirmed,
@@ -46,6 +47,11 @@ from dynamo_ray.core.messages.repair import (
     Copy,
     Enumerate,
     Enumerated,
+    FetchBlock,
+    FingerprintList,
+    LeafDigests,
+    ListFingerprints,
+    MergeBlock,
     Offer,
     Offered,
     Reap,
@@ -64,14 +70,16 @@ AcceptorRequest = Accept | Vote | RecoverRegisters | Forget | ListBallots | SetC
 """The messages that the owners of exact keys send to each other."""
 ExactRequest = AcceptorRequest | Operate | FetchExact | TransferRegisters
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
-RepairRequest = ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
+FingerprintRequest = CompareLeaves | ListFingerprints | FetchBlock
+RepairRequest = FingerprintRequest | ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
 CoordinatorRequest = DataRequest | Operate | FetchExact
 """The requests that a coordinator sends to the owners of a client's keys."""
-NodeRequest = DataRequest | ExactRequest | RepairRequest | Copy | Scan | Range
+NodeRequest = DataRequest | ExactRequest | RepairRequest | MergeBlock | Copy | Scan | Range
 
 AcceptorReply = Accepted | Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
 ExactReply = AcceptorReply | ExactDone | FetchedExact | RegistersTransferred | Notices
-RepairReply = Compared | SubtreeDigests | Enumerated | Confirmed | Offered | TransferCommitted
+ComparisonReply = LeafDigests | FingerprintList | Compared | SubtreeDigests | Enumerated
+RepairReply = ComparisonReply | Confirmed | Offered | TransferCommitted
 PageReply = Copied | Scanned | Ranged
 NodeReply = Minted | Merged | Fetched | ExactReply | RepairReply | PageReply | Refused
 PeerResult = NodeReply | None

@@ -29,9 +29,10 @@ from dynamo_ray.core.messages.effects import (
     Send,
     SendReply,
     SendToPeer,
+    Wake,
 )
 from dynamo_ray.core.messages.epochs import ANY_EPOCH, CLOSED, OTHER_EPOCH, check_epoch, epoch_for
-from dynamo_ray.core.messages.exact import FetchExact
+from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
@@ -47,11 +48,15 @@ from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compare,
+    CompareLeaves,
     CompareSubtrees,
     Confirm,
     Confirmed,
     Copy,
     Enumerate,
+    FetchBlock,
+    ListFingerprints,
+    MergeBlock,
     Offer,
     Reap,
     Scan,
@@ -67,21 +72,31 @@ from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.unlogged import LogBacklog
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
-from dynamo_ray.core.repair.compare import answer_comparison, is_valid_comparison
+from dynamo_ray.core.repair.compare import (
+    BAD_COMPARISON,
+    answer_comparison,
+    answer_fingerprints,
+    is_valid_comparison,
+    is_valid_fingerprint_request,
+)
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.forget import confirm, reap
-from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
+from dynamo_ray.core.repair.handoff import Handoff
+from dynamo_ray.core.repair.pace import NEVER, RateLimiter, SpareCapacity
 from dynamo_ray.core.repair.reap import Reaper
+from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sweep import Sweeper
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.repair.transfer_source import TransferSource
 from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER, TransferTarget
+from dynamo_ray.core.replica.blocks import is_well_formed
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.pages import page_of
-from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.replica.replica import CORRUPT, Replica
 from dynamo_ray.core.settings import Durability, Settings
 
+BURST_MS = 5  # makes up for timers that fire late
 EXACT_NOT_READY = Refused(
     Code.NOT_READY, "the node does not serve exact keys yet; try another node"
 )
@@ -112,8 +127,12 @@ class Node:
         self.reaper = Reaper(replica, ring, settings)
         self.sweeper = Sweeper(replica, self.reaper, settings.times)
         self.rounds = RepairSchedule(replica.node, ring, settings.times.repair_s)
-        limiter = RateLimiter(limits.repair_bytes, REPAIR_SHARE)
-        self.sync = AntiEntropy(replica, self.rounds, limiter, limits.batch_bytes)
+        self.spare = SpareCapacity()
+        self.limiter = RateLimiter(limits.repair_bytes, 1.0, BURST_MS)
+        self.sync = AntiEntropy(replica, self.rounds, self.limiter, limits.batch_bytes)
+        self.rebuild = Rebuild(replica, ring, settings, self.limiter)
+        self._handoff = Handoff(replica, self.limiter)
+        self._resume_ms = NEVER  # when the recovery that waits for the limiter will be woken
         self.exact: ExactOwner | None = None
         self._watches: OwnerWatches | None = None
         self._exact_out: list[Effect] = []  # effects from handlers that cannot return any
@@ -173,8 +192,13 @@ class Node:
         if placement.ring is not before:
             self.sync.stop()  # the other node may not own that partition any more
             self.rounds.on_ring(placement.ring)
+            self.rebuild.on_ring(placement.ring)
             self.reaper.on_ring(placement.ring)
             self._ranges.on_ring()
+
+    def on_rate_limits(self, repair_bytes: int, transfer_bytes: int) -> None:
+        """Apply new values of the two rate limits in `Limits`."""
+        self.limiter.bytes_per_s, self.source.limiter.bytes_per_s = repair_bytes, transfer_bytes
 
     def on_view_saved(self, view: View) -> None:
         """Record that `view` is fsynced, so the node will know it after a restart."""
@@ -213,7 +237,10 @@ class Node:
         `expires_ms` is the request's deadline, or 0 for none. It is monotonic time like `now_ms`,
         whereas `wall_ms` is wall time. `epoch` is the sender's ring version, or None for any.
         """
-        if epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact):
+        if isinstance(message, MergeBlock) or (isinstance(message, Merge) and message.durable):
+            if not _is_valid_block(message, len(self.replica.maps)):
+                return [SendReply(to, CORRUPT)]
+        elif epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact | Operate):
             self._is_quiet = False
         elif isinstance(message, RecoverRegisters) and not self.is_view_saved:
             # After a power loss, this node could forget that the sender has replaced another node,
@@ -278,6 +305,11 @@ class Node:
                 return self.target.on_offer(to, message, now_ms)
             case CommitTransfer():
                 return self.target.on_commit(to, message)
+            case CompareLeaves() | ListFingerprints() | FetchBlock():
+                if not is_valid_fingerprint_request(message, len(replica.maps)):
+                    return [Reply(to, BAD_COMPARISON)]
+                self.target.on_activity(message.partition, now_ms)
+                return [answer_fingerprints(replica, to, message, self._page_bytes)]
             case Compare() | CompareSubtrees() | Enumerate():
                 if is_valid_comparison(message, len(replica.maps)):
                     self.target.on_activity(message.partition, now_ms)
@@ -309,7 +341,7 @@ class Node:
             return False
         return self._appended >= self.replica.queue.last
 
-    def on_inline_ended(self) -> None:
+    def on_inline_served(self) -> None:
         self._is_quiet = False
 
     def on_inline_logged(self, changes: FastChanges) -> int:
@@ -351,8 +383,9 @@ class Node:
         self._appended = record.position
         return done.reads + done.writes
 
-    def on_appended(self, position: int) -> list[NodeEffect]:
+    def on_appended(self, position: int, now_ms: int = 0) -> list[NodeEffect]:
         assert position < self.replica.queue.next
+        self._now_ms = max(self._now_ms, now_ms)
         self._appended = max(self._appended, position)
         if self._answers_at_once:
             self._unlogged.on_appended(position)
@@ -373,6 +406,8 @@ class Node:
         """
         self._unlogged.on_append_failed()
         self.target.on_append_failed()
+        self.rebuild.on_append_failed()
+        self.sync.abort()
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
         answers = self._release() if self._answers_at_once else []
         failed = [reply for reply in self._waiting if reply.after > self._appended]
@@ -398,14 +433,17 @@ class Node:
         skip = unreachable | self.contact.interrupted | self.admission.paused_peers(now_ms)
         effects += [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
         self.replica.forest.on_tick()
+        self.limiter.on_tick(now_ms, self.spare.share)
         if self.replica.dots.begun:
             effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
             effects += self.sweeper.on_tick(now_ms, self.admission.memory.is_full)
             effects += self.reaper.on_tick(now_ms)
             self.rounds.on_tick(now_ms, unreachable)
-            effects += self.sync.on_tick(now_ms)
-            effects += self.source.on_tick(now_ms, unreachable, self._is_quiet)
+            doubted = self.replica.in_doubt - self.source.inheriting
+            effects += self.rebuild.on_tick(doubted, unreachable, now_ms)
+            effects += self._paced(self.sync.on_tick(now_ms, unreachable))
+            effects += self.source.on_tick(now_ms, unreachable, self._is_quiet, self.spare.share)
             effects += self.target.on_tick(now_ms)
         else:
             self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
@@ -429,9 +467,28 @@ class Node:
         ranges = self._ranges.on_wake(self._now_ms)
         watches = self._watches.on_wake(self._now_ms) if self._watches is not None else []
         effects = [*exact, *self.source.on_wake(self._now_ms), *ranges, *watches]
+        if NEVER < self._resume_ms <= self._now_ms + 1:  # times are rounded down
+            self._resume_ms = NEVER
+            effects += self._resume_recovery()
         return self._perform(
             [*effects, *self.sweeper.on_wake(self._now_ms), *self.reaper.on_wake()]
         )
+
+    def _resume_recovery(self) -> list[Effect]:
+        if not self.replica.dots.begun:
+            return []
+        now_ms = self._now_ms
+        self.limiter.on_tick(now_ms)
+        effects = self._handoff.advance(now_ms, self.contact.interrupted)
+        return self._paced(effects + self.rebuild.sync.advance(now_ms) + self.sync.advance(now_ms))
+
+    def _paced(self, effects: list[Effect]) -> list[Effect]:
+        """Return `effects`, with a Wake if some recovery waits for the rate limiter."""
+        delay_ms = self.sync.delay_ms or self.rebuild.sync.delay_ms or self._handoff.delay_ms
+        if not delay_ms or self._now_ms <= self._resume_ms <= self._now_ms + delay_ms + 1:
+            return effects
+        self._resume_ms = self._now_ms + delay_ms
+        return [*effects, Wake(delay_ms)]
 
     def on_votes_synced(self, position: int) -> list[NodeEffect]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
@@ -477,14 +534,21 @@ class Node:
         if self.exact is not None and self.exact.has_sent(request):
             return self._perform(self.exact.on_peer(node, request, reply, self._now_ms))
         if self.sync.has_sent(request):
-            return self._perform(self.sync.on_end(reply, self._now_ms))
+            return self._perform(self._paced(self.sync.on_end(reply, self._now_ms)))
+        if self.rebuild.has_sent(request):
+            return self._perform(self._paced(self.rebuild.on_peer(request, reply, self._now_ms)))
         if self.source.has_sent(request):
             return self._perform(self.source.on_peer(request, reply, self._now_ms))
         if isinstance(request, Reap):
             return self._perform(self.reaper.on_reaped(node))
         if isinstance(request, Merge) and request.durable:  # the delivery of a hinted copy
             if isinstance(reply, Merged):
-                return self._perform(self.replica.on_delivered(node, self.target.must_keep))
+                effects = self.replica.on_delivered(node, self.target.must_keep)
+                self.limiter.on_tick(self._now_ms)
+                self._handoff.on_delivered(node, request, self._now_ms)
+                effects += self._handoff.advance(self._now_ms, self.contact.interrupted)
+                return self._perform(self._paced(effects))
+            self._handoff.on_not_delivered(node)
             self.admission.on_not_delivered(node, reply, self._now_ms)
         elif isinstance(request, Confirm):
             if isinstance(reply, Confirmed):
@@ -573,6 +637,14 @@ class Node:
 def _refuse_unknown(to: ReplyTo, message: Never) -> list[Effect]:
     """Refuse a message of unknown type. `Never` makes mypy report any unhandled request type."""
     return [Reply(to, UNKNOWN_REQUEST)]
+
+
+def _is_valid_block(block: Merge, partitions: int) -> bool:
+    places = block.partitions
+    if not is_well_formed(block.keys, block.states) or not isinstance(places, list | tuple):
+        return False
+    are_numbers = len(places) == len(block.keys) and set(map(type, places)) <= {int}
+    return are_numbers and all(0 <= one < partitions for one in set(places))
 
 
 def _check_deadline(

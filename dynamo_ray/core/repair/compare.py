@@ -1,12 +1,13 @@
 """The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
 
-The initiator walks down a partition's Merkle tree with three read-only requests. `Compare` returns
-the branches' digests if the roots differ. `CompareSubtrees` returns the digests of the buckets in
-given branches. `Enumerate` returns the keys in given buckets, with their states' digests.
+`answer_fingerprints` serves repair/block_comparison.py. `answer_comparison` serves `verify` and
+earlier releases, which walk down a partition's Merkle tree with three read-only requests. `Compare`
+returns the branches' digests if the roots differ. `CompareSubtrees` returns the digests of the
+buckets in given branches. `Enumerate` returns the keys in given buckets, with their digests.
 """
 
 # Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send
-# these requests too, so all fields are validated.
+# some of these requests too, so all fields are validated.
 
 from __future__ import annotations
 
@@ -17,13 +18,20 @@ from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import (
     Compared,
+    CompareLeaves,
     CompareSubtrees,
     Enumerate,
     Enumerated,
+    FingerprintList,
+    LeafDigests,
+    ListFingerprints,
     SubtreeDigests,
 )
-from dynamo_ray.core.messages.unions import ComparisonRequest
+from dynamo_ray.core.messages.unions import ComparisonRequest, FingerprintRequest
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
+from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH, Selection, width_for
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, root_of
+from dynamo_ray.core.replica.pages import block_reply
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import digest
@@ -34,6 +42,43 @@ BAD_COMPARISON = Refused(
     Code.BAD_REQUEST, "the request names a partition, Merkle branch or bucket that does not exist"
 )
 NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updated; try again soon")
+
+
+def answer_fingerprints(
+    replica: Replica, to: ReplyTo, message: FingerprintRequest, max_bytes: int
+) -> Reply:
+    fingerprints, partition = replica.fingerprints, message.partition
+    if isinstance(message, CompareLeaves):
+        return Reply(to, _leaf_digests(replica, message), replica.queue.last)
+    if isinstance(message, ListFingerprints):
+        listed = fingerprints.listed(partition, message.leaves)
+        return Reply(to, FingerprintList(listed), replica.queue.last)
+    wanted = Selection(message.leaves, message.known, message.after, message.only_deleted)
+    keys = fingerprints.select(partition, wanted, BLOCK_KEYS, replica.expired_ms)
+    return block_reply(replica, to, partition, keys, BLOCK_KEYS, min(BLOCK_BYTES, max_bytes))
+
+
+def _leaf_digests(replica: Replica, message: CompareLeaves) -> LeafDigests:
+    fingerprints, partition, digests = replica.fingerprints, message.partition, None
+    keys = max(message.keys, len(replica.maps[partition]))
+    if fingerprints.refresh(partition) and message.root:
+        is_same = fingerprints.digests(partition, 1) == message.root
+        digests = b"" if is_same else fingerprints.digests(partition, width_for(keys))
+    complete = partition in replica.owned and partition not in replica.doubted
+    return LeafDigests(digests, keys, complete)
+
+
+def is_valid_fingerprint_request(message: FingerprintRequest, partitions: int) -> bool:
+    if not _is_below(message.partition, partitions):
+        return False
+    if isinstance(message, CompareLeaves):
+        return type(message.keys) is int and type(message.root) is bytes
+    if type(message.leaves) is not bytes or not 0 < len(message.leaves) <= MAX_WIDTH:
+        return False
+    if isinstance(message, ListFingerprints):
+        return True
+    are_bytes = type(message.known) is type(message.after) is bytes
+    return are_bytes and not len(message.known) % FINGERPRINT.size
 
 
 def answer_comparison(replica: Replica, to: ReplyTo, message: ComparisonRequest) -> list[Effect]:

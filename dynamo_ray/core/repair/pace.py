@@ -1,36 +1,45 @@
 """Rate limits that keep background work from slowing down client requests (Dynamo §6.5).
 
-Local work runs in short slices. The pause after each slice enforces three limits:
+Background work runs in short slices, for a *share* of the time. A node without clients gives it all
+the time. Otherwise the share falls as the node's event loop gets busy, or waits for a processor.
 
-- Throughput: 32 MiB/s.
-- CPU time: 25% of one core.
-- Wall time spent in slices, including waits for I/O: 50%.
-
-Background requests to other nodes are limited in bytes per second, and in the fraction of time
-spent waiting for replies. If either node is busy, replies are slow, so fewer requests are sent.
+For a request to another node, the wait for the reply counts as work, so a busy peer gets fewer
+requests. Requests are also limited in bytes per second.
 """
 
 from __future__ import annotations
 
 from math import ceil
 
-from dynamo_ray.core.settings import MIB
-
-BYTES_PER_SECOND = 32 * MIB
-PAUSE_PER_CPU_S = 3.0
 MAX_PAUSE_S = 1.0
-REPAIR_SHARE = 0.25
+MIN_SHARE = 0.1  # so that a recovery ends under any load
+SATURATED = 0.8  # the load that leaves nothing to spare
+SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources that use the same machine (contention.py)
 NEVER = -(1 << 62)
 
 
-def pause_after(took_s: float, cpu_s: float, size: int) -> float:
-    """Return how many seconds to pause after a slice of background work.
+def pause_after(took_s: float, share: float) -> float:
+    """Return how many seconds to pause after a slice of background work that took `took_s`."""
+    return min(MAX_PAUSE_S, took_s / share - took_s)
 
-    The slice took `took_s` seconds, used `cpu_s` seconds of CPU and processed `size` bytes.
-    """
-    rest = max(took_s, PAUSE_PER_CPU_S * cpu_s, size / BYTES_PER_SECOND - took_s)
-    return min(MAX_PAUSE_S, rest)
+
+class SpareCapacity:
+    """An estimate of the `share` of a node's time that its clients leave to background work."""
+
+    def __init__(self) -> None:
+        self.share = 1.0
+        self._load = 0.0
+        self._last: tuple[float, float] | None = None
+
+    def on_sample(self, now_s: float, busy_s: float, is_quiet: bool) -> None:
+        """Update the share. `busy_s` is the total time for which the event loop wanted to run."""
+        last, self._last = self._last, (now_s, busy_s)
+        if last is not None and (passed_s := now_s - last[0]) > 0:
+            load = min(1.0, max(0.0, (busy_s - last[1]) / passed_s))
+            self._load += (load - self._load) * min(1.0, passed_s / SMOOTHING_S)
+        # The load includes the background work, which thus never fills the node.
+        self.share = 1.0 if is_quiet else max(MIN_SHARE, 1 - self._load / SATURATED)
 
 
 class RateLimiter:
@@ -42,7 +51,7 @@ class RateLimiter:
 
     def __init__(self, bytes_per_s: int, share: float, burst_ms: int = 1000) -> None:
         assert 0 < share <= 1
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
         self._share = share
         self._burst_ms = burst_ms
         self._bytes = 0.0
@@ -50,8 +59,9 @@ class RateLimiter:
         self._now_ms = NEVER
 
     def on_tick(self, now_ms: int, share: float | None = None) -> None:
+        now_ms = max(now_ms, self._now_ms)
         passed_s = min(1.0, (now_ms - self._now_ms) / 1000)
-        self._bytes = min(self._bytes_per_s, self._bytes + self._bytes_per_s * passed_s)
+        self._bytes = min(self.bytes_per_s, self._bytes + self.bytes_per_s * passed_s)
         self._now_ms = now_ms
         if share is not None:
             if self._next_send_ms > now_ms:
@@ -72,5 +82,5 @@ class RateLimiter:
 
     @property
     def delay_ms(self) -> int:
-        bytes_ms = -self._bytes * 1000 / self._bytes_per_s
+        bytes_ms = -self._bytes * 1000 / self.bytes_per_s
         return max(1, ceil(max(self._next_send_ms - self._now_ms, bytes_ms)))

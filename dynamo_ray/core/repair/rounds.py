@@ -29,6 +29,7 @@ class ComparisonTask(NamedTuple):
     node: bytes
     leads: bool  # whether this node, rather than the peer, starts the periodic comparisons
     demanded: bool  # whether an operator requested this comparison
+    only_if_complete: bool = False  # whether the peer's doubted copy was merged before
 
 
 class _Peer:

@@ -31,12 +31,13 @@ from dynamo_ray.core.messages.messages import Code, Merge, Refused
 from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+from dynamo_ray.core.repair.comparison import Direction
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.replacement import SlotReplacement
 from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.repair.sync import PAGE_KEYS, AntiEntropy
+from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 
@@ -86,7 +87,7 @@ class SlotTransfer:
         """Whether the copying of data waits for an earlier transfer of this source."""
         self.is_unthrottled = False
         """Whether to skip throttling, because the partition changes faster than it is copied."""
-        self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
+        self.sync = AntiEntropy(replica, self, limiter, page_bytes, Direction.PUSH)
         self.settled_ms = 0
         self._replica = replica
         self._message: Offer | TransferRegisters | CommitTransfer | None = None
@@ -103,6 +104,16 @@ class SlotTransfer:
     @property
     def is_closed(self) -> bool:
         return self._closed_at is not None
+
+    @property
+    def changed(self) -> int:
+        """An estimate of the number of keys that have changed since the last comparison."""
+        hashes = self._replica.forest if self._uses_merkle else self._replica.fingerprints
+        return hashes.changed(self.partition)
+
+    @property
+    def _uses_merkle(self) -> bool:
+        return self.request.target in self._replica.without_blocks
 
     def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether to abort the transfer, because the target is unreachable or too slow.
@@ -190,12 +201,13 @@ class SlotTransfer:
 
     def _begin(self, step: Step) -> None:
         self.step = step
-        self._sent_before = self.sync.keys_sent
+        self._sent_before = self.sync.traffic.keys_sent
 
     def _is_settled(self) -> bool:
         if not self._replica.queue.is_persisted(self._closed_at or 0):
             return False
-        return self._replica.forest.is_up_to_date(self.partition)
+        # Unlike fingerprints, a Merkle tree may lack the latest writes.
+        return not self._uses_merkle or self._replica.forest.is_up_to_date(self.partition)
 
     # ---- the Schedule protocol, for `self.sync`
 
@@ -209,7 +221,7 @@ class SlotTransfer:
         return self.is_closed or self.is_unthrottled
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
-        sent = self.sync.keys_sent - self._sent_before
+        sent = self.sync.traffic.keys_sent - self._sent_before
         if not is_done:
             self.step = Step.FAILED
         elif self.step is Step.FINISHING:
@@ -222,11 +234,10 @@ class SlotTransfer:
                 return
             self.is_unthrottled = self.is_unthrottled or not shrinks
             self._last_sent = sent if shrinks else None
-            self._sent_before = self.sync.keys_sent
+            self._sent_before = self.sync.traffic.keys_sent
 
     def _is_caught_up(self, sent: int) -> bool:
-        changed = self._replica.forest.changed(self.partition)
-        return sent <= MAX_LAG_KEYS and changed <= MAX_LAG_KEYS
+        return sent <= MAX_LAG_KEYS and self.changed <= MAX_LAG_KEYS
 
 
 MAX_BATCH_SLOTS = 16
@@ -239,6 +250,7 @@ MAX_BEGUN_SMALL_SLOTS = 3
 
 A transfer begins with two round trips and an fsync, which take as long as copying a small slot.
 """
+SMALL_KEYS = 500
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
@@ -256,7 +268,7 @@ class TransferSource:
         has_small_slots = settings.partitions >= MANY_PARTITIONS
         self._batch_slots = MAX_BATCH_SMALL_SLOTS if has_small_slots else MAX_BATCH_SLOTS
         self._begun_slots = MAX_BEGUN_SMALL_SLOTS if has_small_slots else 1
-        self._limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
+        self.limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
         self._share = TRANSFER_SHARE
         self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
@@ -317,13 +329,13 @@ class TransferSource:
         self._update_closed()
 
     def on_tick(
-        self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
+        self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False, spare: float = 1.0
     ) -> list[Effect]:
         if unreachable != self._unreachable:
             self._sources = None
         self._now_ms, self._unreachable = now_ms, unreachable
         self._share = 1.0 if is_quiet else self._duty_cycle()
-        self._limiter.on_tick(now_ms, self._share)
+        self.limiter.on_tick(now_ms, self._share * spare)
         if self.is_idle:
             return []
         out: list[Effect] = [*self._inheriting.exchanges_due(unreachable)]
@@ -344,7 +356,7 @@ class TransferSource:
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
-        self._limiter.on_tick(self._now_ms)
+        self.limiter.on_tick(self._now_ms)
         out: list[Effect] = []
         for transfer in self._transfers.values():
             if transfer.is_copying:
@@ -410,8 +422,8 @@ class TransferSource:
             "step": None if shown is None else shown.step.value,
             "left": len(self._transfer_requests),
             "given": self._completed,
-            "keys": self._keys + sum(transfer.sync.keys_sent for transfer in transfers),
-            "bytes": self._bytes + sum(transfer.sync.bytes_moved for transfer in transfers),
+            "keys": self._keys + sum(transfer.sync.traffic.keys_sent for transfer in transfers),
+            "bytes": self._bytes + sum(transfer.sync.traffic.bytes_moved for transfer in transfers),
         }
 
     def _advance(self) -> list[Effect]:
@@ -427,7 +439,7 @@ class TransferSource:
 
     def _may_begin_another(self) -> bool:
         copying = [one.partition for one in self._transfers.values() if one.is_copying]
-        are_small = all(len(self._replica.maps[partition]) <= PAGE_KEYS for partition in copying)
+        are_small = all(len(self._replica.maps[partition]) <= SMALL_KEYS for partition in copying)
         # A source that pauses half of the time can begin its next transfer during a pause.
         return are_small and len(copying) < (self._begun_slots if self._share > 0.5 else 1)
 
@@ -455,7 +467,7 @@ class TransferSource:
                 assert partition not in self._replica.doubted
                 assert request.target != self._replica.node
                 transfer = SlotTransfer(
-                    self._replica, self._limiter, size, slot, partition, request, votes
+                    self._replica, self.limiter, size, slot, partition, request, votes
                 )
                 transfer.is_unthrottled = slot in self._unthrottled
                 self._transfers[slot] = transfer
@@ -481,8 +493,7 @@ class TransferSource:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if is_last or len(ready) >= self._batch_slots or any(one.is_unthrottled for one in ready):
             return True
-        changed = self._replica.forest.changed
-        return sum(changed(transfer.partition) for transfer in ready) > MAX_CHANGED_KEYS
+        return sum(transfer.changed for transfer in ready) > MAX_CHANGED_KEYS
 
     def _update_closed(self) -> None:
         closed = {transfer.partition for transfer in self._transfers.values() if transfer.is_closed}
@@ -495,8 +506,8 @@ class TransferSource:
         del self._transfers[transfer.slot]
         if transfer.votes is not None:
             transfer.votes.end()
-        self._keys += transfer.sync.keys_sent
-        self._bytes += transfer.sync.bytes_moved
+        self._keys += transfer.sync.traffic.keys_sent
+        self._bytes += transfer.sync.traffic.bytes_moved
         if transfer.is_unthrottled:
             self._unthrottled.add(transfer.slot)
 

@@ -13,6 +13,7 @@ from itertools import islice
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge
+from dynamo_ray.core.replica.blocks import read_block
 
 NODE_BYTES = 8
 KEYS_PER_DELIVERY = 512
@@ -123,7 +124,7 @@ class Hints:
         self,
         owner: bytes,
         maps: list[dict[bytes, bytes]],
-        logged: Mapping[bytes, bytes | None],
+        logged: dict[bytes, bytes | None],
         max_bytes: int,
     ) -> Merge | None:
         """Return a Merge message with the oldest hinted keys for `owner`, read from `maps`.
@@ -132,24 +133,15 @@ class Hints:
         Returns None if there is nothing to send, or if a delivery to `owner` is in progress.
         The states total at most `max_bytes`, except that the first one is always included.
         """
-        keys: list[bytes] = []
-        partitions: list[int] = []
-        states: list[bytes] = []
-        size = 0
-        for key, partition in self.next_for(owner, KEYS_PER_DELIVERY):
-            state = maps[partition].get(key)
-            if state is None:  # the copy was rolled back
-                self.remove(owner, key)
-                continue
-            if (state := logged.get(key, state)) is None:
-                continue
-            size += len(state)
-            if keys and size > max_bytes:
-                break
-            keys.append(key)
-            partitions.append(partition)
-            states.append(state)
-        return Merge(keys, partitions, states, durable=True) if keys else None
+        due = dict(self.next_for(owner, KEYS_PER_DELIVERY))
+        block = read_block(maps, [*due.values()], [*due], max_bytes, logged)
+        if len(block.keys) < block.consumed:
+            for key, partition in due.items():
+                if key not in maps[partition]:  # the copy was rolled back
+                    self.remove(owner, key)
+        if not block.keys:
+            return None
+        return Merge(block.keys, block.partitions, block.states, durable=True)
 
     def sent(self, owner: bytes, states: dict[bytes, bytes]) -> None:
         assert owner not in self._in_flight, "a reply must confirm the states that were sent"

@@ -11,9 +11,10 @@ from itertools import pairwise
 
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy, CopyWithin, Scan, Scanned
+from dynamo_ray.core.replica.blocks import BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.replica import Replica
 
-COPY_KEYS = 200
+COPY_KEYS = BLOCK_KEYS
 SCAN_KEYS = 2000
 
 
@@ -27,15 +28,20 @@ def page_of(replica: Replica, to: ReplyTo, message: Copy | Scan, max_bytes: int)
     if isinstance(message, Scan):
         keys = replica.key_index.keys_after(partition, after, SCAN_KEYS)
         return Reply(to, Scanned(keys, SCAN_KEYS, is_complete), replica.queue.pending_at(keys))
-    held = replica.maps[partition]
     prefix = message.prefix if isinstance(message, CopyWithin) else b""
     keys = replica.key_index.keys_after(partition, after, COPY_KEYS, prefix)
-    fits = count_fitting((held[key] for key in keys), max_bytes)
+    return block_reply(replica, to, partition, keys, COPY_KEYS, max_bytes)
+
+
+def block_reply(
+    replica: Replica, to: ReplyTo, partition: int, keys: list[bytes], most: int, max_bytes: int
+) -> Reply:
+    """Return a reply with one block of the leading `keys`. Fewer than `most` are the last ones."""
+    block = read_block(replica.maps, [partition] * len(keys), keys, max_bytes)
     # If the byte limit shortened the page, report it as full so that the reader continues.
-    size = COPY_KEYS if fits == len(keys) else fits
-    keys = keys[:fits]
-    copied = Copied(keys, [held[key] for key in keys], size, is_complete)
-    return Reply(to, copied, replica.queue.pending_at(keys))
+    size = most if block.consumed == len(keys) else block.consumed
+    copied = Copied(block.keys, block.states, size, partition not in replica.in_doubt)
+    return Reply(to, copied, replica.queue.pending_at(block.keys))
 
 
 def is_ascending(after: bytes, keys: Sequence[bytes]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import compress
 
+from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Persist, Renew, Reply, ReplyTo, Send
@@ -24,8 +25,10 @@ from dynamo_ray.core.messages.messages import (
     Minted,
     Refused,
 )
+from dynamo_ray.core.replica.blocks import Importer
 from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
+from dynamo_ray.core.replica.fingerprints import Fingerprints
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.key_index import KeyIndex
@@ -62,7 +65,6 @@ from dynamo_ray.core.versions.version import (
     decode,
     decode_dot,
     dot_of,
-    is_canonical,
     put_ids_of,
     siblings,
 )
@@ -112,7 +114,11 @@ class Replica:
         self.removed = 0
         """The number of dead keys that were removed since startup."""
         self.queue = WriteQueue()
+        self.importer = Importer()
+        self.fingerprints = Fingerprints(maps)
         self.forest = MerkleForest(maps)
+        self.without_blocks: frozenset[bytes] = frozenset()
+        """The nodes whose release is from before Level.BLOCKS."""
         self.key_index = KeyIndex(maps)
         self.delta_threshold = DELTA_THRESHOLD
         self._corrected: dict[bytes, tuple[int, int]] = {}  # key -> partition and log position
@@ -152,14 +158,14 @@ class Replica:
 
     def on_merge(self, to: ReplyTo, message: Merge) -> list[Effect]:
         """Merge the states in `message` into this node's data, and reply to `to`."""
-        if not all(map(is_canonical, message.states)):
+        if not self.importer.are_canonical(message.states):
             return [Reply(to, CORRUPT)]
         # The limits on the size and the siblings of a put do not apply to merges.
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
-        rows = zip(message.keys, message.partitions, message.states, strict=True)
-        for key, partition, state in rows:
+        for row in self.importer.merge(message, changes):
+            key, partition, state = message.keys[row], message.partitions[row], message.states[row]
             if message.hint_for or not self._ignores(key, partition, state):
                 self._merge_one(key, partition, self.pruned.filter(key, state), changes)
         if message.hint_for:
@@ -213,6 +219,8 @@ class Replica:
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
         self._ring, self._placed_at = placement.ring, self.queue.last
+        records = placement.view.nodes().items()
+        self.without_blocks = frozenset(n for n, x in records if published_level(x) < Level.BLOCKS)
 
     def on_persisted(self, position: int) -> None:
         self.queue.on_persisted(position)
@@ -235,10 +243,11 @@ class Replica:
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
+        self.fingerprints.on_tick(now_ms)
         effects: list[Effect] = []
         for owner in self.hints.owners():
             if owner not in unreachable and owner != self.node:
-                effects += self._deliver(owner)
+                effects += self.deliver(owner)
         return effects
 
     def on_delivered(self, owner: bytes, must_keep: Callable[[int], bool]) -> list[Effect]:
@@ -490,10 +499,12 @@ class Replica:
         return Persist(position, changes.partitions, changes.keys, changes.records, hints)
 
     def _on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+        self.fingerprints.on_changed(partitions, keys)
         self.forest.on_changed(partitions, keys)
         self.key_index.on_changed(partitions, keys)
 
-    def _deliver(self, owner: bytes) -> list[Effect]:
+    def deliver(self, owner: bytes) -> list[Effect]:
+        """Send `owner` its next block of hinted copies, unless one is on its way."""
         assert owner != self.node
         logged = self.queue.logged_states()
         hinted_merge = self.hints.delivery(owner, self.maps, logged, self._limits.batch_bytes)

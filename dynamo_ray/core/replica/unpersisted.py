@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
-from dynamo_ray.core.versions.deltas import as_delta
+from dynamo_ray.core.versions.deltas import as_delta, is_delta, state_in
 from dynamo_ray.core.versions.merge import merge_all, replaced
 
 # Siblings that one message adds to a larger state are combined into one change. Otherwise the queue
@@ -45,12 +45,24 @@ class Changes:
     @classmethod
     def of(cls, changed: FastChanges) -> Changes:
         changes = cls()
-        changes.partitions += changed.partitions
-        changes.keys += changed.keys
-        changes.before += changed.before
-        changes.after += changed.after
-        changes.owners += changed.owners
+        changes._append(changed)
         return changes
+
+    def extend(self, changed: FastChanges) -> None:
+        """Append changes that C code has made, and that are yet to be logged."""
+        first = len(self.keys)
+        self._append(changed)
+        if changed.size < sum(map(len, filter(None, self.after[first:]))):
+            for row, record in enumerate(changed.records, first):
+                if record is not None and is_delta(record):
+                    self.deltas[row] = [state_in(record)]
+
+    def _append(self, changed: FastChanges) -> None:
+        self.partitions += changed.partitions
+        self.keys += changed.keys
+        self.before += changed.before
+        self.after += changed.after
+        self.owners += changed.owners
 
     def __len__(self) -> int:
         return len(self.keys)

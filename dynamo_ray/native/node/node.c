@@ -269,6 +269,9 @@ static PyMethodDef node_methods[] = {
      "Process the request in a frame's payload. Return False if it needs the slow path."},
     {"take_frames", (PyCFunction)node_take_frames, METH_O,
      "Process request frames until one needs the slow path. Return the bytes consumed."},
+    {"merge_block", (PyCFunction)node_merge_block, METH_VARARGS,
+     "merge_block(keys, partitions, states, row): merge from `row` on. Return the first row that "
+     "needs Python, or the number of rows."},
     {"set_time_offset", (PyCFunction)node_set_time_offset, METH_O,
      "Set the cluster's time minus the monotonic time, for inline serving."},
     {"end", (PyCFunction)node_end, METH_NOARGS,

@@ -153,10 +153,20 @@ int merge(Node *node, Request *request);
 int fetch(Node *node, Request *request);
 int fetch_exact(Node *node, Request *request);
 
+/* Prepare the merge of a request's rows. Returns false on error. */
+bool begin_merge(Node *node, Request *request);
+
+/* Merge one key. The request's changes start at row `first`. */
+int merge_row(Node *node, const Row *row, Slice hint_for, size_t first);
+
 void prefetch_rows(Node *node, Request *request);
 bool record_read(Node *node, const Request *request, size_t count);
 PyObject *build_read_list(PyObject *owner, int field);
 void refresh_cache(Node *node);
+
+/* ---- import.c */
+
+PyObject *node_merge_block(Node *node, PyObject *args);
 
 /* ---- exact.c */
 

@@ -210,8 +210,7 @@ static int keep_held(const Node *node, const Row *row, Slice hint_for) {
     return rc != 1 ? rc : has_hint_for(hints, hint_for);
 }
 
-/* Merge one key. The request's changes start at row `first`. */
-static int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
+int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
     Held held;
     State incoming;
     if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
@@ -243,10 +242,15 @@ static bool has_room_for_hints(const Node *node, const Request *request) {
     return size <= node->hint_room;
 }
 
+bool begin_merge(Node *node, Request *request) {
+    if (!begin_changes(node, request)) return false;
+    prefetch_put_ids(node, request);
+    return true;
+}
+
 int merge(Node *node, Request *request) {
     if (request->hint_for.size && !has_room_for_hints(node, request)) return 0;
-    if (!begin_changes(node, request)) return -1;
-    prefetch_put_ids(node, request);
+    if (!begin_merge(node, request)) return -1;
     size_t first = node->changes->count;
     for (size_t i = 0; i < request->count; i++) {
         int rc = merge_row(node, &request->rows[i], request->hint_for, first);

@@ -365,6 +365,14 @@ static PyMethodDef table_methods[] = {
     {"garbage", table_garbage, METH_VARARGS,
      "garbage(end, count, *due): look at `count` keys below the position `end`, which is -1 at "
      "first. Return the next `end`, 0 after the last key, and the fields of a Garbage."},
+    {"refresh", table_refresh, METH_VARARGS,
+     "refresh(keys, bytes): hash about so many changed keys. Return whether none is left."},
+    {"digests", table_digests, METH_O, "Return the leaves of the hash tree of the given width."},
+    {"fingerprints", table_fingerprints, METH_O, "Return the fingerprints in the flagged leaves."},
+    {"select", table_select, METH_VARARGS,
+     "select(*selection, most, expired_ms): return the first keys that another node needs."},
+    {"read_block", table_read_block, METH_VARARGS | METH_STATIC,
+     "read_block(tables, partitions, keys, max_bytes, logged): return the fields of a Block."},
     {"ranged", table_range, METH_VARARGS | METH_STATIC,
      "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
      "keys that start with `prefix` and sort after `after`, in key order."},
@@ -386,6 +394,7 @@ static PyMemberDef table_members[] = {
      "The memory of the blocks of keys without a value."},
     {"tombstones", T_UINT, offsetof(Table, tombstones), READONLY,
      "The number of keys without a value."},
+    {"hashed", T_UINT, offsetof(Table, hashed), READONLY, "The number of keys with a fingerprint."},
     {"expiring", T_UINT, offsetof(Table, expiring), READONLY,
      "The number of keys whose values all expire."},
     {NULL, 0, 0, 0, NULL},

@@ -62,6 +62,7 @@ static bool rebuild(Table *table, uint8_t bits) {
         moved[from] = idx; /* reuse the old index as scratch space */
         if (table->blocks[from] == NULL) continue;
         table->blocks[idx] = table->blocks[from];
+        if (table->fingerprints != NULL) table->fingerprints[idx] = table->fingerprints[from];
         table->hashes[idx++] = table->hashes[from];
     }
     if (idx < table->used) {
@@ -85,6 +86,11 @@ static bool resize(Table *table, uint32_t cap) {
     Block **blocks = PyMem_Realloc(table->blocks, cap * sizeof *blocks);
     if (blocks == NULL) return false;
     table->blocks = blocks;
+    if (table->fingerprints != NULL) {
+        uint64_t *fingerprints = PyMem_Realloc(table->fingerprints, cap * sizeof *fingerprints);
+        if (fingerprints == NULL) return false;
+        table->fingerprints = fingerprints;
+    }
     table->cap = cap;
     return true;
 }
@@ -127,10 +133,17 @@ static void sub_usage(Table *table, const Block *block) {
     if (end == 0) table->tombstone_memory -= memory;
 }
 
+static void discard_fingerprint(Table *table, size_t idx, uint64_t mark) {
+    if (table->fingerprints == NULL) return;
+    table->hashed -= table->fingerprints[idx] != UNHASHED;
+    table->fingerprints[idx] = mark;
+}
+
 Block *replace_block(Table *table, Block **entry, Block *block) {
     Block *before = *entry;
     assert(are_equal(block_key(before), block_key(block)));
     *entry = block;
+    discard_fingerprint(table, (size_t)(entry - table->blocks), UNHASHED);
     sub_usage(table, before);
     add_usage(table, block);
     return before;
@@ -144,6 +157,7 @@ bool add_block(Table *table, Key key, Block *block) {
     }
     table->hashes[table->used] = key.hash;
     table->blocks[table->used] = block;
+    if (table->fingerprints != NULL) table->fingerprints[table->used] = UNHASHED;
     index_insert(table, table->used++);
     table->count++;
     add_usage(table, block);
@@ -181,6 +195,7 @@ Block *remove_block(Table *table, Key key) {
     if (idx < table->sorted_end) order_remove(table, idx);
     free_cell(table, pos);
     table->blocks[idx] = NULL;
+    discard_fingerprint(table, idx, NO_KEY);
     table->count--;
     sub_usage(table, block);
     maybe_shrink(table);
@@ -193,11 +208,13 @@ void clear_table(Table *table) {
     PyMem_Free(table->index);
     PyMem_Free(table->hashes);
     PyMem_Free(table->blocks);
+    PyMem_Free(table->fingerprints);
+    table->fingerprints = NULL;
     table->index = table->hashes = NULL;
     table->blocks = NULL;
     table->count = table->used = table->cap = table->bits = 0;
     table->content = table->memory = table->tombstone_memory = 0;
-    table->tombstones = table->expiring = 0;
+    table->tombstones = table->expiring = table->hashed = 0;
     table->compactions++;
     order_clear(table);
 }
@@ -214,6 +231,7 @@ Block *next_block(const Table *table, uint32_t *idx) {
 size_t table_memory(const Table *table) {
     size_t cells = table->bits ? (size_t)1 << table->bits : 0,
            entry = sizeof *table->hashes + sizeof *table->blocks;
+    if (table->fingerprints != NULL) entry += sizeof *table->fingerprints;
     size_t index = cells * sizeof *table->index + order_memory(table);
     return sizeof *table + index + table->cap * entry + table->memory;
 }

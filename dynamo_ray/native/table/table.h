@@ -8,6 +8,9 @@
 #include "table/block.h"
 #include "table/key.h"
 
+/* The values in `fingerprints` for a gap, and for a key that has changed. */
+enum { NO_KEY, UNHASHED };
+
 typedef struct {
     PyObject_HEAD
     uint32_t *index, *hashes;
@@ -20,13 +23,18 @@ typedef struct {
     size_t tombstone_memory;       /* the part of `memory` for keys without a value */
     struct Run **runs;             /* the sorted index for range queries (order.h) */
     uint32_t run_count, run_cap;
-    uint32_t sorted_end; /* all positions below this one are in the sorted index */
+    uint32_t sorted_end;    /* all positions below this one are in the sorted index */
+    uint32_t hashed;        /* the number of keys with a fingerprint */
+    uint64_t *fingerprints; /* parallel to `blocks`; NULL until a comparison needs them */
 } Table;
 
 extern PyTypeObject TableType;
 
 /* Return whether all items of a list are tables. If not, set an exception. */
 bool are_tables(PyObject *maps);
+
+/* Return a partition's table from a list of tables, or NULL with an exception set. */
+Table *table_of(PyObject *maps, PyObject *partition);
 
 /* Prefetch the index cell of a key that will be looked up soon. */
 static inline void prefetch_key(const Table *table, uint32_t hash) {

@@ -131,7 +131,8 @@ class NodeFastPath:
         Python to log and answer, `deferred` is the connection that they came from, and `began` is
         the monotonic time at which C started on them.
         """
-        self._node.on_inline_ended()
+        if longest_s:
+            self._node.on_inline_served()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)
         if deferred is None:
             self._compiled.end()

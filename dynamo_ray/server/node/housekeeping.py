@@ -38,7 +38,7 @@ class Housekeeping:
         self._snapshots = SnapshotScheduler(log.node.replica, log, self.truncate_log)
         self._schedulers = self._snapshots, registers.snapshots
         for one in self._schedulers:
-            one.spawn, one.on_end = member.spawn, self._on_snapshot_end
+            one.spawn, one.on_end, one.spare = member.spawn, self._on_snapshot_end, log.node.spare
 
     @property
     def trusted_bytes(self) -> int:

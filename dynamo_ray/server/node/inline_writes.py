@@ -121,6 +121,7 @@ class InlineWrites:
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
+        self._log.node.on_inline_served()
         self._log.perform(self._log.node.on_exact_effects(deferred))
 
 

@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.effects import Grant, NodeEffect, Persist
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.durable_log import size_of
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.server.node.writer import Writer
@@ -51,7 +51,7 @@ class LogDriver(Writer[Persist]):
 
     def on_append(self, batch: list[Persist], size: int, problem: AppendFailedError | None) -> None:
         if problem is None:
-            self.perform(self.node.on_appended(batch[-1].position))
+            self.perform(self.node.on_appended(batch[-1].position, monotonic_ms()))
             self.on_logged(size)
         else:
             self.perform(self.node.on_append_failed(problem.cut_back))
@@ -83,17 +83,6 @@ class LogDriver(Writer[Persist]):
         await self.written()
         while self._syncing is not None:
             await asyncio.wait([self._syncing])
-
-    async def clear_doubt(self, partitions: frozenset[int]) -> None:
-        """Record on disk that these partitions are rebuilt, so they count for read quorums."""
-
-        def still_to_prove() -> frozenset[int]:
-            # Exclude partitions that this node has inherited in the meantime.
-            return partitions & self.node.to_rebuild
-
-        sure, is_durable = await self.run_prepared(still_to_prove, self.storage.proved)
-        if is_durable:
-            self.node.replica.doubted -= sure & self.node.to_rebuild
 
     async def save_view(self, view: View) -> bool:
         """Merge `view` into the view on disk. Return False if it could not be written."""

@@ -15,20 +15,22 @@ from dynamo_ray.core.messages.repair import (
     Copy,
     CopyWithin,
     Enumerate,
+    MergeBlock,
     Offer,
     Reap,
     Scan,
 )
-from dynamo_ray.core.messages.unions import ExactRequest
+from dynamo_ray.core.messages.unions import ExactRequest, FingerprintRequest
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.wire.keys import PEER
 
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, CommitTransfer.KIND)
+BLOCK_KINDS = (MergeBlock.KIND, *(request.KIND for request in get_args(FingerprintRequest)))
 _EXACT = tuple(request.KIND for request in get_args(ExactRequest))
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
-NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
+NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *BLOCK_KINDS, *_EXACT, *_READ_ONLY)
 
 
 def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | None:

@@ -23,6 +23,7 @@ from dynamo_ray.core.messages.effects import (
     Persist,
     PersistVotes,
     Publish,
+    RecordComplete,
     Renew,
     Reply,
     SendReply,
@@ -55,7 +56,7 @@ from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.server.node.inline_writes import InlineWrites
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
-from dynamo_ray.server.node.rebuild_driver import RebuildDriver
+from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
 from dynamo_ray.server.node.requests import check_envelope, parse_listing
@@ -101,7 +102,6 @@ class NodeServer(Member):
         self.disk_check = DiskCheckDriver(self, log, registers, self._on_disk_check)
         self._close_task: asyncio.Task[None] | None = None
         self._renewing = False
-        self.rebuild = RebuildDriver(self, log, self.submit_local)
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
         self._backups = BackupDriver(self, log)
         if storage.store.earlier_incarnation or storage.store.doubted:  # not a new cluster
@@ -121,6 +121,7 @@ class NodeServer(Member):
             writes = InlineWrites(self, *parts, self._on_peer, self.fast_path.bind_replies)
             self.fast_path.lend_exact = writes.lend
             replica.forest.hasher = compiled.hasher
+            replica.fingerprints, replica.importer = compiled.fingerprints, compiled.importer
         self._saving_view = False
         self._next_save_at = 0.0
 
@@ -268,6 +269,8 @@ class NodeServer(Member):
                 asyncio.get_running_loop().call_later(effect.after_ms / 1000, self._wake)
             elif isinstance(effect, Grant):
                 self.log.grant(effect)
+            elif isinstance(effect, RecordComplete):
+                self.spawn(record_complete(self.log, effect))
             elif isinstance(effect, SendToPeer):
                 self._send(effect.node, effect.message, effect.epoch)
 
@@ -362,7 +365,7 @@ class NodeServer(Member):
         now = asyncio.get_running_loop().time()
         if now - self.log.synced_at >= self.settings.times.sync_s and self.log.wants_sync:
             self.log.sync()
-        self.rebuild.on_tick(unreachable, now)
+        self.node.spare.on_sample(now, sum(runtime.thread_times_s()), self.node.was_quiet)
         self._features.on_tick()
         may_save = not self._saving_view and not self._exact_keys.blocks_view_save
         if now >= self._next_save_at and may_save and not self.node.is_view_saved:
@@ -396,8 +399,6 @@ class NodeServer(Member):
         self._features.on_view()
         self.node.replica.knows_time |= bool(self.time.offset_s)
         self.disk_check.on_view()
-        if ring_changed:
-            self.rebuild.on_ring(self.ring)
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         if view is not None:

@@ -22,7 +22,8 @@ from typing import Any, Protocol, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair.pace import pause_after
+from dynamo_ray.core.repair.pace import SpareCapacity, pause_after
+from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
 from dynamo_ray.process import runtime
@@ -62,6 +63,7 @@ class SnapshotScheduler:
         self.space: DiskSpace | None = None
         self.running: SnapshotTask | None = None
         self.last: dict[str, Any] = {}
+        self.spare = SpareCapacity()
         self.spawn: Callable[[Any], asyncio.Task[Any]] = asyncio.create_task
         self.on_end: Callable[[float], None] = lambda stall_s: None
         """Called after each snapshot with the longest time that it blocked the event loop."""
@@ -91,6 +93,7 @@ class SnapshotScheduler:
         """Start a snapshot unless one is running. Return its statistics or `{"problem": text}`."""
         if self.running is None:
             task = SnapshotTask(self._held, log, self._writer, self._try_truncate, self.is_tight)
+            task.spare = self.spare
             self.running, self._result = task, asyncio.Future()
             # Unlike a `finally`, a callback also runs if the task is cancelled before it starts.
             self._start(task.take()).add_done_callback(lambda done: self._finish(task, done))
@@ -155,6 +158,7 @@ class SnapshotTask:
         is_tight: Callable[[], bool] = lambda: False,
     ) -> None:
         self._log, self._writer, self._truncate, self._is_tight = log, writer, truncate, is_tight
+        self.spare = SpareCapacity()
         self.stall_s = 0.0
         self.written_bytes = 0
         self.is_killed = False
@@ -162,7 +166,7 @@ class SnapshotTask:
         self._source = held
         self._loop = asyncio.get_running_loop()
         self._stopped = runtime.Event()
-        self._resumed_at = self._ran_s = 0.0
+        self._resumed_at = 0.0
 
     async def take(self) -> dict[str, Any]:
         """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
@@ -209,7 +213,7 @@ class SnapshotTask:
     # ---- in the thread
 
     def _write(self, snapshot: SnapshotWriter) -> None:
-        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+        self._resumed_at = runtime.monotonic()
         for partition in range(len(self._source.maps)):
             snapshot.write_columns(partition, self._slices(partition))
 
@@ -226,19 +230,18 @@ class SnapshotTask:
                 yield columns
             size = sum(map(len, filter(None, columns.states)))
             self.written_bytes += size + sum(map(len, columns.keys))
-            self._pause(size)
+            self._pause()
             some = list(keys[at : at + SLICE_KEYS])
             if not some:
                 break
             columns, consumed = self._on_loop(partial(copy_slice, held, partition, some))
             at += consumed
 
-    def _pause(self, size: int) -> None:
+    def _pause(self) -> None:
         if self._is_tight():
             return
-        took_s, cpu_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
-        self._stopped.wait(pause_after(took_s, cpu_s, size))
-        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+        self._stopped.wait(pause_after(runtime.monotonic() - self._resumed_at, self.spare.share))
+        self._resumed_at = runtime.monotonic()
 
     def _on_loop(self, callback: Callable[[], T]) -> T:
         """Call `callback` on the event loop, which owns the data, and wait for its result."""
@@ -271,14 +274,6 @@ def copy_slice(source: SnapshotSource, partition: int, keys: list[bytes]) -> tup
 
     Returns (the copied records, the number of keys that were processed).
     """
-    of, consumed = source.maps[partition], len(keys)
-    states = list(map(of.get, keys))
-    while consumed > 1 and sum(map(len, filter(None, states))) > SLICE_BYTES:
-        consumed //= 2
-        states = states[:consumed]
-    held = keys[:consumed]
-    if None in states:
-        held = [key for key, state in zip(held, states, strict=True) if state is not None]
-        states = [state for state in states if state is not None]
-    hints = list(map(source.hints.of, held)) if len(source.hints) else []
-    return Columns([partition] * len(held), held, states, hints), consumed
+    block = read_block(source.maps, [partition] * len(keys), keys, SLICE_BYTES)
+    hints = list(map(source.hints.of, block.keys)) if len(source.hints) else []
+    return Columns(block.partitions, block.keys, block.states, hints), block.consumed

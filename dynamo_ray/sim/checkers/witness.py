@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
-from dynamo_ray.core.messages.repair import Copied, Copy
+from dynamo_ray.core.messages.repair import Copied, Copy, FetchBlock, MergeBlock
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import EMPTY, Clock, clock, join
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
@@ -24,14 +24,18 @@ from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.pruning import entries_of
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import State, Version, encode
+from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import ReapEvent, decode
 from dynamo_ray.sim.checkers.ordinary_keys import ms
-from dynamo_ray.sim.faults.releases import is_old_format, refusal
+from dynamo_ray.sim.faults.releases import MIN_LEVELS, is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import mints_in
 
-DURABLE_KINDS = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
+CHECKED_AT_SENDER = frozenset({Accept.KIND, *BLOCK_KINDS})
+DURABLE_KINDS = frozenset(
+    one.KIND for one in (Mint, Merge, MergeBlock, Fetch, FetchBlock, Copy, Range)
+)
 """The kinds of requests that a node may answer only after it has persisted the data involved."""
 
 
@@ -375,27 +379,29 @@ class Witness:
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
         # Prefix queries, operations on exact keys and retried mints are exempt, because
-        # coordinators expect that an old node may refuse them. An Accept is checked at its sender.
+        # coordinators expect that an old node may refuse them.
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, Accept.KIND):
+            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
-    def check_bulk_round(self, receiver: NodeHost) -> None:
-        """Record a violation if this node sends an Accept to a release that does not support it.
+    def check_sent(self, receiver: NodeHost, kind: int) -> None:
+        """Record a violation if this node sends a message to a release that does not support it.
 
         That is allowed only after a downgrade that the sender's recent views do not show yet.
         """
-        if receiver.level >= Level.BULK_ROUNDS:
+        if receiver.level >= MIN_LEVELS[kind]:
             return
         records = [view.nodes().get(receiver.id) for view in self.recent_views]
-        if not any(one and published_level(one) >= Level.BULK_ROUNDS for one in records):
+        if not any(one and published_level(one) >= MIN_LEVELS[kind] for one in records):
             to = f"{receiver.name} (level {receiver.level})"
-            self._host.violation("level", f"{self._host.name} sent {to} an unsupported bulk round")
+            self._host.violation(
+                "level", f"{self._host.name} sent {to} the unsupported kind {kind}"
+            )
 
     def check_level(self, level: int, what: str) -> None:
         host = self._host

@@ -9,6 +9,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
 from dynamo_ray.core.messages.kinds import BOOKMARKS
@@ -24,10 +25,12 @@ from dynamo_ray.core.messages.paxos import (
 )
 from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
+from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node import storage
 from dynamo_ray.server.node.disk_check import DiskCheckDriver
+from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.network import message_of
 from dynamo_ray.sim.virtual.patching import Patches
@@ -43,6 +46,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
     Accept.KIND: Level.BULK_ROUNDS,
     BOOKMARKS: Level.EARLY_REMOVAL,
+    **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
@@ -116,6 +120,12 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
             self.node.replica.delta_threshold = sys.maxsize
         if get_level() < Level.EARLY_REMOVAL:
             self.disk_check.may_serve = True
+
+    @patches.wrap(Replica, "on_placement")
+    def on_placement(original: Any, self: Replica, placement: Placement) -> None:
+        original(self, placement)
+        if get_level() < Level.BLOCKS:
+            self.without_blocks = frozenset(one.node for one in placement.ring.members)
 
     def if_checks_disks(original: Any, *args: Any) -> Any:
         return original(*args) if get_level() >= Level.EARLY_REMOVAL else None

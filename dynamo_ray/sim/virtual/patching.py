@@ -94,6 +94,7 @@ def _runtime(world: World) -> dict[str, Any]:
         "wall_s": wall_s,
         "wall_ms": lambda: int(wall_s() * 1000),
         "thread_s": lambda: 0.0,
+        "thread_times_s": lambda: (0.0, 0.0),
         "random_bytes": lambda size: rng().randbytes(size),
         "process_id": lambda: 1 if world.current is None else world.current.pid,
         "rng": rng,

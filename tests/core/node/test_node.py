@@ -214,7 +214,7 @@ def test_client_traffic_marks_the_node_as_busy_to_throttle_partition_transfers(
     """This holds whether the fast path or the slow path answers the request."""
     at, quiet_flags = node("written"), list[bool]()
     monkeypatch.setattr(
-        at.source, "on_tick", lambda now, away, quiet: quiet_flags.append(quiet) or []
+        at.source, "on_tick", lambda now, away, quiet, spare: quiet_flags.append(quiet) or []
     )
     at.on_tick(100, 0, frozenset())
     ask_it(at)

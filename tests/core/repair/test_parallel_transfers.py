@@ -16,7 +16,10 @@ from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compare,
     Compared,
+    CompareLeaves,
     Enumerate,
+    LeafDigests,
+    ListFingerprints,
     Offer,
     Offered,
     TransferCommitted,
@@ -24,9 +27,11 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.versions.version import siblings
 from tests.core.transfers import CLIENT, MEMBERS, World
 
+pytestmark = pytest.mark.usefixtures("either_release")
+
 NODES = tuple(member.node for member in MEMBERS)
-ASKED = Offer, Compare, Enumerate, Merge, CommitTransfer
-ANSWERED = Offered, Compared, Merged, TransferCommitted
+ASKED = Offer, Compare | CompareLeaves, Enumerate | ListFingerprints, Merge, CommitTransfer
+ANSWERED = Offered, Compared | LeafDigests, Merged, TransferCommitted
 KEYS = 20
 
 

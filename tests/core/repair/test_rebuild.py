@@ -6,372 +6,221 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.membership.ring import Member, Ring, claim
-from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.messages.repair import Copied, Copy
-from dynamo_ray.core.repair.rebuild import (
-    FSYNC_PROBE,
-    MAX_PARALLEL,
-    PAUSE_S,
-    MergeLocally,
-    Rebuild,
-    RebuildEffect,
-    RecordComplete,
-    RequestCopy,
-)
-
-PARTITIONS = 32
-NOBODY: frozenset[bytes] = frozenset()
-ONE = frozenset({0})
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.repair import Copied
+from dynamo_ray.core.repair import compare
+from dynamo_ray.core.repair.rebuild import PAUSE_MS
+from dynamo_ray.core.replica import pages
+from tests.core.histories import incarnation
+from tests.core.transfers import MEMBERS, A, B, C, D, World, keys, value_of
 
 
-def ring_of(n: int) -> Ring:
-    return claim([Member(b"node %3d" % i, f"n{i}") for i in range(n)], PARTITIONS, n)
+@pytest.fixture(params=["blocks", "earlier release"])
+def rebuilding(request, monkeypatch):
+    """Return a function that makes a cluster in which A has lost its data."""
+    monkeypatch.setattr(compare, "BLOCK_KEYS", 2)
+    monkeypatch.setattr(pages, "COPY_KEYS", 2)
+
+    def make(held, w=2, doubted=(), partitions=1):
+        owners = (A, *held)
+        ring = Ring(partitions, len(owners), MEMBERS, owners * partitions)
+        world = World(ring, {node: [of] * partitions for node, of in held.items()}, w)
+        for node in A, *doubted:
+            world.nodes[node].replica.doubted = frozenset(range(partitions))
+        if request.param != "blocks":
+            world.use_earlier_release()
+        world.nodes[A].rounds.next = lambda: None
+        return world
+
+    return make
 
 
-class World:
-    """A node that rebuilds its doubted partitions from simulated owners."""
-
-    def __init__(self, n: int = 3, w: int = 2, doubted: frozenset[int] = ONE) -> None:
-        self.ring = ring_of(n)
-        self.me, *self.others = self.ring.owners(0)
-        self.rebuild = Rebuild(self.me, self.ring, w)
-        self.doubted = doubted
-        self.owned = frozenset(range(PARTITIONS))
-        self.held: dict[bytes, dict[bytes, bytes]] = {node: {} for node in self.others}
-        self.unsure: set[bytes] = set()
-        self.silent: set[bytes] = set()
-        self.asked: list[bytes] = []
-        self.taken: dict[bytes, bytes] = {}
-        self.page = 2
-        self.now = 0.0
-
-    def tick(self, unreachable: frozenset[bytes] = NOBODY, seconds: float = PAUSE_S) -> None:
-        """Tick once, and perform the resulting effects until none is left."""
-        self.now += seconds
-        out = self.rebuild.on_tick(self.doubted, self.owned, unreachable, self.now)
-        while out:
-            out = out[1:] + self.perform(out[0])
-
-    def perform(self, effect: RebuildEffect) -> list[RebuildEffect]:
-        if isinstance(effect, RecordComplete):
-            self.doubted -= effect.partitions
-            self.rebuild.on_recorded()
-            return []
-        if isinstance(effect, MergeLocally):
-            self.taken.update(zip(effect.message.keys, effect.message.states, strict=True))
-            return self.rebuild.on_merged(effect.partition, True)
-        node, asked = effect.node, effect.message
-        self.asked.append(node)
-        if node in self.silent:
-            return self.rebuild.on_failure(node, asked)
-        return self.rebuild.on_page(node, asked, self.page_of(node, asked))
-
-    def page_of(self, node: bytes, asked: Copy) -> Copied:
-        keys = sorted(key for key in self.held[node] if key > asked.after)[: self.page]
-        states = [self.held[node][key] for key in keys]
-        return Copied(keys, states, self.page, node not in self.unsure)
+def is_rebuilt(world, ticks=4):
+    for _ in range(ticks):
+        world.tick(A, passed_ms=PAUSE_MS)
+    return not world.nodes[A].replica.doubted
 
 
-def test_rebuild_ends_after_merging_the_data_of_enough_owners() -> None:
-    world = World()
-    world.held[world.others[0]] = {b"k%d" % i: b"v" for i in range(5)}
-    world.held[world.others[1]] = {b"other": b"v"}
-    world.tick()
-    assert world.taken.keys() == {b"k0", b"k1", b"k2", b"k3", b"k4", b"other"}
-    assert world.doubted == ONE, "the proof waits for the next tick"
-    world.tick()
-    assert world.doubted == NOBODY
+def asked(world):
+    return [node for node, _ in world.sent]
 
 
-def test_rebuild_requests_carry_the_epoch_of_the_current_ring() -> None:
-    world = World()
-    asked = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    (first,) = [effect for effect in asked if isinstance(effect, RequestCopy)]
-    (second,) = world.rebuild.on_page(first.node, first.message, Copied([b"k"], [b"v"], 1, True))
-    assert isinstance(second, MergeLocally)
-    (third,) = world.rebuild.on_merged(0, True)
-    assert isinstance(third, RequestCopy) and third.message.after == b"k"
-    assert first.epoch == third.epoch == world.ring.epoch_of(0)
-
-
-def test_rebuild_reads_only_one_intact_replica_if_w_equals_n() -> None:
-    world = World(n=3, w=3)
-    world.tick()
-    world.tick()
-    assert world.asked == world.others[:1]
-    assert not world.doubted
-
-
-def test_rebuild_does_not_finish_after_reading_only_an_owner_that_also_lost_data() -> None:
-    """Two owners lost their disks, and the only complete owner is unreachable."""
-    world = World(n=3, w=3)
-    unsure, sure = world.others
-    world.unsure.add(unsure)
-    world.held[sure] = {b"k": b"v"}
-    for _ in range(5):
-        world.tick(unreachable=frozenset({sure}))
-    assert world.doubted == ONE
-    world.tick()
-    world.tick()
-    assert world.taken == {b"k": b"v"}
-    assert not world.doubted
-
-
-def test_rebuild_reads_every_other_owner_if_all_of_them_may_have_lost_data() -> None:
-    world = World(n=3, w=2)
-    world.unsure.update(world.others)
-    world.held[world.others[1]] = {b"k": b"v"}
-    for _ in range(5):
-        world.tick(unreachable=frozenset(world.others[1:]))
-    assert world.doubted == ONE
-    world.tick()
-    world.tick()
-    assert world.taken == {b"k": b"v"}
-    assert not world.doubted
-
-
-def test_rebuild_rereads_a_source_replica_that_was_incomplete_during_the_first_read(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """During the first read, the owner may have received keys that belong on earlier pages."""
-    world = World(n=4, w=4)
-    first, *away = world.others
-    world.unsure.add(first)
-    world.held[first] = {b"k%d" % i: b"v" for i in range(5)}
-
-    def becomes_sure(node: bytes, asked: Copy) -> Copied:
-        page = World.page_of(world, node, asked)
-        world.held[first][b"before"] = b"v"
-        world.unsure.clear()
-        return page
-
-    monkeypatch.setattr(world, "page_of", becomes_sure)
-    world.tick(unreachable=frozenset(away))
-    assert world.taken.keys() == {b"k%d" % i for i in range(5)}
-    world.tick(unreachable=frozenset(away))
-    assert world.taken == world.held[first]
-
-
-def test_rebuild_does_not_repeatedly_copy_the_same_keys_from_an_incomplete_replica() -> None:
-    world = World(n=3, w=3)
-    world.unsure.add(world.others[0])
-    world.held[world.others[0]] = {b"k%d" % i: b"v" for i in range(9)}
-    away = frozenset(world.others[1:])
-    world.tick(away)
-    asked = len(world.asked)
-    world.tick(away)
-    assert len(world.asked) == asked + 1
-
-
-def test_rebuild_ends_at_once_if_there_is_no_other_replica_to_copy_from() -> None:
-    world = World(n=1, w=1)
-    world.tick()
-    assert not world.doubted
-
-
-def test_rebuild_retries_a_silent_owner_after_a_pause() -> None:
-    world = World()
-    world.silent.update(world.others)
-    world.tick()
-    assert len(world.asked) == 2
-    world.tick(seconds=PAUSE_S / 2)
-    assert len(world.asked) == 2
-    world.tick()
-    assert len(world.asked) == 4
-    assert world.doubted == ONE
-    world.silent.clear()
-    world.tick()
-    world.tick()
-    assert not world.doubted
-
-
-def test_rebuild_retries_only_the_replica_that_has_not_answered() -> None:
-    world = World()
-    world.silent.add(world.others[1])
-    for _ in range(4):
-        world.tick()
-    assert world.asked.count(world.others[0]) == 1
-    assert world.asked.count(world.others[1]) == 4
-
-
-def test_incomplete_partition_is_not_rebuilt_by_a_node_that_does_not_own_it() -> None:
-    """The doubt must be kept in case the node later receives or inherits the partition."""
-    world = World()
-    world.owned = frozenset()
-    before = world.doubted
-    world.tick()
-    assert world.doubted == before and not world.asked
-
-
-def test_rebuild_reads_a_bounded_number_of_partitions_at_once() -> None:
-    world = World(doubted=frozenset(range(PARTITIONS)))
-    out = world.rebuild.on_tick(world.doubted, world.owned, NOBODY, 0.0)
-    assert [effect.message.partition for effect in out] == list(range(MAX_PARALLEL))
-    assert world.rebuild.on_tick(world.doubted, world.owned, NOBODY, 0.5) == []
-    first = out[0]
-    more = world.rebuild.on_failure(first.node, first.message)
-    assert len(more) == 1
-    out = [*out[1:], *more]
-    for _ in range(4):
-        while out:
-            out = out[1:] + world.perform(out[0])
-        world.tick()
-    assert not world.doubted
-
-
-def test_rebuild_sends_one_request_at_a_time_while_clients_are_active() -> None:
-    """Several pages at once would make client requests wait for all of them."""
-    world = World(doubted=frozenset(range(PARTITIONS)))
-    world.held = {node: {b"k%d" % i: b"v" for i in range(5)} for node in world.others}
-    ticks = world.doubted, world.owned, NOBODY
-    out = world.rebuild.on_tick(*ticks, 0.0, False)
-    for _ in range(2 * 3 * PARTITIONS):
-        (effect,) = out
-        out = world.perform(effect)
-    world.rebuild.on_tick(*ticks, 1.0, True)
-    assert world.rebuild._in_flight == MAX_PARALLEL, "without clients, pages are read in parallel"
-
-
-def test_rebuild_fetches_a_batch_of_keys_again_if_storing_it_failed() -> None:
-    world = World(n=2, w=2)
-    (other,) = world.others
-    world.held[other] = {b"k": b"v"}
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    (taking,) = world.rebuild.on_page(other, asked.message, world.page_of(other, asked.message))
-    assert taking == MergeLocally(0, Merge([b"k"], [0], [b"v"]))
-    assert world.rebuild.on_merged(0, False) == []
-    assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1) == []
-    assert world.rebuild.on_tick(ONE, world.owned, NOBODY, PAUSE_S) == [asked]
-
-
-def test_rebuild_does_not_end_before_its_data_is_fsynced() -> None:
-    world = World(n=1, w=1)
-    (barrier,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    assert barrier == MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True))
-    assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 1.0) == []
-    assert world.rebuild.on_merged(FSYNC_PROBE, False) == [], "the append failed"
-    assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0) == [barrier]
-    assert world.rebuild.on_merged(FSYNC_PROBE, True) == [RecordComplete(ONE)]
-    world.rebuild.on_recorded()  # the proof was not stored, as on a full disk
-    assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 3.0) == [barrier]
-
-
-def test_rebuild_ignores_a_late_reply_to_a_request_that_already_failed() -> None:
-    world = World()
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    (again,) = world.rebuild.on_failure(asked.node, asked.message)
-    page = Copied([b"k"], [b"v"], 2, True)
-    assert world.rebuild.on_page(asked.node, asked.message, page) == []
-    assert world.rebuild.on_failure(asked.node, asked.message) == []
-    assert again.node != asked.node
-    assert world.rebuild.on_page(again.node, again.message, page) != []
-
-
-@pytest.mark.parametrize(
-    "page",
-    [
-        Copied([b"b", b"a"], [b"v", b"v"], 2, True),
-        Copied([b"a", b"a"], [b"v", b"v"], 2, True),
-        Copied([b"", b"a"], [b"v", b"v"], 2, True),
-        Copied([b"a"], [], 2, True),
-    ],
-)
-def test_rebuild_ignores_a_malformed_batch_of_keys_from_another_replica(page: Copied) -> None:
-    world = World(n=2, w=2)
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    assert isinstance(asked, RequestCopy)
-    assert world.rebuild.on_page(asked.node, asked.message, page) == []
-
-
-def test_rebuild_finishes_when_the_source_replica_returns_no_more_keys() -> None:
-    world = World(n=2, w=2)
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    assert world.rebuild.on_page(asked.node, asked.message, Copied([], [], 0, True)) == []
-    world.tick()
-    assert not world.doubted
-
-
-def reorder_owners(world: World) -> None:
+def reorder_owners(world):
     """Change the owner list of partition 0, which restarts its rebuild."""
-    first, second, *rest = world.ring.slots
-    world.rebuild.on_ring(replace(world.ring, slots=(second, first, *rest)))
+    ring = world.placements[A].ring
+    world.nodes[A].rebuild.on_ring(replace(ring, slots=ring.slots[::-1]))
 
 
-def test_late_result_of_an_earlier_merge_does_not_complete_a_restarted_rebuild() -> None:
-    """The log is slow. It stores a page from before the restart, and fails for any later one."""
-    world = World(n=2, w=2)
-    world.held[world.others[0]] = {b"a": b"v", b"b": b"v", b"c": b"v"}
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    (earlier,) = world.perform(asked)
+def test_rebuild_ends_after_merging_the_data_of_enough_owners(rebuilding):
+    world = rebuilding({B: keys(5), C: keys(1, "other")}, partitions=3)
+    assert is_rebuilt(world, 2) and world.disks[A] == [keys(5) | keys(1, "other")] * 3
+    assert world.held(B) == keys(5), "a rebuild only pulls"
+
+
+def test_rebuild_receives_only_the_keys_that_it_lacks():
+    ring = Ring(1, 3, MEMBERS, (A, B, C))
+    world = World(ring, {A: [keys(90)], B: [keys(100)], C: [keys(100)]}, 2)
+    world.nodes[A].replica.doubted = frozenset({0})
+    assert is_rebuilt(world) and world.nodes[A].rebuild.sync.traffic.keys_received == 10
+
+
+def test_rebuild_takes_nothing_from_an_owner_with_another_epoch(rebuilding):
+    world = rebuilding({B: keys(5)})
+    world.nodes[B]._ring = Ring(1, 2, MEMBERS, (C, B))
+    assert not is_rebuilt(world) and not world.held(A)
+
+
+def test_rebuild_reads_only_one_intact_replica_if_w_equals_n(rebuilding):
+    world = rebuilding({B: {}, C: {}}, w=3)
+    assert is_rebuilt(world) and asked(world) == [B]
+
+
+@pytest.mark.parametrize(("w", "doubted"), [(3, [B]), (2, [B, C]), (2, [])])
+def test_rebuild_waits_for_the_owner_that_may_have_the_last_copy(rebuilding, w, doubted):
+    world = rebuilding({B: {}, C: keys(1)}, w, doubted)
+    world.away = frozenset({C})
+    assert not is_rebuilt(world)
+    world.away = frozenset()
+    assert is_rebuilt(world) and world.held(A) == keys(1)
+
+
+@pytest.mark.parametrize("at_first", [True, False])
+def test_owner_that_was_doubted_during_any_block_does_not_count(rebuilding, at_first):
+    world = rebuilding({B: keys(9), C: {}}, w=3)
+    world.away = frozenset({C})
+
+    def doubt(message):
+        is_doubted = len(world.sent) == (1 if at_first else 3)
+        world.nodes[B].replica.doubted = frozenset({0} if is_doubted else ())
+
+    world.on_sent = doubt
+    for _ in range(5):
+        world.tick(A)
+    assert world.held(A) == keys(9) and world.nodes[A].replica.doubted
+    assert is_rebuilt(world)
+
+
+def test_rebuild_does_not_repeatedly_copy_the_same_keys_from_an_incomplete_replica(rebuilding):
+    world = rebuilding({B: keys(9), C: {}}, w=3, doubted=[B])
+    world.away = frozenset({C})
+    is_rebuilt(world, 1)
+    before = len(world.sent)
+    is_rebuilt(world, 1)
+    assert len(world.sent) == before + 1
+
+
+def test_rebuild_ends_at_once_if_there_is_no_other_replica_to_copy_from(rebuilding):
+    assert is_rebuilt(rebuilding({}, w=1), 1)
+
+
+def test_rebuild_retries_only_a_silent_owner_and_after_a_pause(rebuilding):
+    world = rebuilding({B: {}, C: {}})
+    world.altered = lambda reply: None if asked(world)[-1] == B else reply
+    for _ in range(25):
+        world.tick(A)
+    assert asked(world) == [B, C, B, B] and world.nodes[A].replica.doubted
+    world.altered = lambda reply: reply
+    assert is_rebuilt(world)
+
+
+def test_failing_partitions_do_not_starve_the_others(rebuilding):
+    world = rebuilding({B: {}}, partitions=30)
+    world.altered = lambda reply: reply if world.sent[-1][1].partition == 29 else None
+    for _ in range(40):
+        world.tick(A)
+    assert world.nodes[A].replica.doubted == frozenset(range(29))
+
+
+def test_incomplete_partition_is_not_rebuilt_by_a_node_that_does_not_own_it(rebuilding):
+    """The doubt must be kept in case the node later receives or inherits the partition."""
+    world = rebuilding({B: {}})
+    for _ in range(4):
+        world.tick(D)
+    assert world.nodes[D].replica.doubted and not world.sent
+
+
+@pytest.mark.parametrize("share", [1.0, 0.5, 0.1])
+def test_rebuild_takes_the_share_of_the_time_that_clients_leave(rebuilding, share):
+    world = rebuilding({B: keys(200)})
+    world.nodes[A].spare.share = share
+    times = []
+
+    def take_10_ms(message):
+        world.now_ms += 10
+        times.append(world.now_ms)
+
+    world.on_sent = take_10_ms
+    assert is_rebuilt(world, 15)
+    assert 10 * len(times) / (times[-1] - times[0]) == pytest.approx(share, rel=0.1)
+
+
+@pytest.mark.parametrize("came_from_a_client", [False, True])
+def test_rebuild_fetches_keys_again_after_a_rollback(rebuilding, came_from_a_client):
+    """A comparison skips a key that the node holds, even if that is not logged yet."""
+    world = rebuilding({B: keys(1)})
+    world.stalled = {A}
+    if came_from_a_client:
+        world.merge(A, b"k0000", value_of(0))
+    world.tick(A)
+    world.fail_append(A)
+    world.nodes[A].on_incarnation(incarnation(9))
+    assert is_rebuilt(world) and world.disks[A] == [keys(1)]
+
+
+def test_rebuild_does_not_end_before_its_data_is_fsynced_and_that_is_recorded(rebuilding):
+    world = rebuilding({B: keys(1)})
+    world.slow = {A}
+    assert not is_rebuilt(world)
+    world.full = {A}
+    world.advance(A)
+    assert not is_rebuilt(world)
+    world.full = set()
+    assert is_rebuilt(world)
+
+
+@pytest.mark.parametrize("fields", [{"states": []}, {"keys": [b""]}, {"states": [b"v"]}])
+def test_rebuild_ignores_a_malformed_block(rebuilding, fields):
+    world = rebuilding({B: keys(1)})
+    world.altered = lambda one: replace(one, **fields) if isinstance(one, Copied) else one
+    assert not is_rebuilt(world) and not world.held(A)
+
+
+@pytest.mark.parametrize("slow", [A, B], ids=["merge", "reply"])
+def test_late_result_of_an_earlier_attempt_does_not_count_for_a_restarted_rebuild(rebuilding, slow):
+    world = rebuilding({B: {}})
+    world.stalled = {slow}
+    world.merge(B, b"k", value_of(0))
+    world.tick(A)
     reorder_owners(world)
-    world.page = 4
-    again = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
-    later = [merge for request in again for merge in world.perform(request)]
-    world.perform(earlier)
-    for _ in later:
-        world.rebuild.on_merged(0, False)
-    world.tick()
-    world.tick()
-    assert not world.doubted and world.taken == world.held[world.others[0]]
+    world.advance(slow)
+    world.away = frozenset({B})
+    assert not is_rebuilt(world)
+    world.away = frozenset()
+    assert is_rebuilt(world) and world.held(A) == world.held(B)
 
 
-def test_late_page_of_an_earlier_attempt_does_not_complete_a_restarted_rebuild() -> None:
-    """Otherwise two merges are pending, and the first one's success counts for the last page."""
-    world = World(n=2, w=2)
-    world.held[world.others[0]] = {b"a": b"v", b"b": b"v", b"c": b"v"}
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    (merge,) = world.perform(asked)
-    (delayed,) = world.perform(merge)
+def test_rebuild_goes_on_if_owners_change_while_a_finished_partition_is_recorded(rebuilding):
+    world = rebuilding({B: keys(1)}, partitions=2)
+    world.slow = {A}
+    world.altered = lambda reply: None if world.sent[-1][1].partition else reply
+    assert not is_rebuilt(world)
     reorder_owners(world)
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
-    (merge,) = world.perform(asked)
-    later = world.perform(delayed)
-    for request in world.perform(merge):
-        later += world.perform(request)
-    for _ in later:
-        world.rebuild.on_merged(0, False)
-    world.tick(seconds=2 * PAUSE_S)
-    world.tick()
-    assert not world.doubted and world.taken == world.held[world.others[0]]
+    world.stalled, world.altered = {B}, lambda reply: reply
+    world.merge(B, b"k", value_of(0))
+    world.tick(A)
+    world.advance(A)
+    world.advance(B)
+    assert is_rebuilt(world)
 
 
-def test_rebuild_goes_on_if_owners_change_while_a_finished_partition_is_recorded() -> None:
-    """The restarted request must not take up the only place that a busy node has for ever."""
-    world = World(n=2, w=2)
-    world.tick()
-    (probe,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0, False)
-    (record,) = world.perform(probe)
-    reorder_owners(world)
-    (restarted,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.1, False)
-    world.perform(record)
-    world.perform(restarted)
-    (asked,) = world.rebuild.on_tick(frozenset({1}), world.owned, NOBODY, 2.2, False)
-    assert isinstance(asked, RequestCopy) and asked.message.partition == 1
-
-
-def test_page_for_an_equal_request_of_an_earlier_attempt_is_ignored() -> None:
-    world = World(n=2, w=2)
-    world.held[world.others[0]] = {b"a": b"v"}
-    (delayed,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    reorder_owners(world)
-    (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1)
-    assert asked.message == delayed.message
-    assert world.perform(delayed) == [] and world.perform(asked)
-
-
-def test_rebuild_does_not_count_for_a_partition_that_left_and_returned_during_the_fsync() -> None:
+def test_rebuild_does_not_count_for_a_partition_that_left_and_returned_during_the_fsync(rebuilding):
     """The node has missed the writes in between."""
-    world = World(n=2, w=2)
-    world.tick()
-    (probe,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0)
-    other = Member(b"node   9", "n9")
-    members, slots = (*world.ring.members, other), (other.node, *world.ring.slots[1:])
-    world.rebuild.on_ring(replace(world.ring, members=members, slots=slots))
-    world.rebuild.on_ring(world.ring)
-    for effect in world.perform(probe):
-        world.perform(effect)
-    assert world.doubted == ONE
-    world.tick()
-    world.tick()
-    assert not world.doubted
+    world = rebuilding({B: keys(1)})
+    world.slow = {A}
+    assert not is_rebuilt(world)
+    ring = world.placements[A].ring
+    world.nodes[A].rebuild.on_ring(replace(ring, slots=(C, B)))
+    world.nodes[A].rebuild.on_ring(ring)
+    world.advance(A)
+    assert world.nodes[A].replica.doubted
+    assert is_rebuilt(world)

@@ -34,8 +34,8 @@ from dynamo_ray.core.messages.epochs import CLOSED, OTHER_EPOCH, check_epoch, ep
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
-    Compared,
     Confirm,
+    LeafDigests,
     Offer,
     Offered,
     Reap,
@@ -198,7 +198,9 @@ def answer_of(question: Any) -> Any:
     """Return the answer of a target that already has all of the source's data."""
     if isinstance(question, Offer):
         return Offered(b"token")
-    return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
+    if isinstance(question, CommitTransfer):
+        return TransferCommitted()
+    return LeafDigests(b"", question.keys, False)
 
 
 def test_transfer_committed_during_a_ring_update_is_published_in_the_next_update() -> None:

@@ -23,12 +23,12 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compare,
+    CompareLeaves,
     Offer,
     Offered,
     TransferCommitted,
 )
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE
-from dynamo_ray.core.repair.sync import PAGE_KEYS
 from dynamo_ray.core.repair.transfer_source import (
     MAX_BATCH_SLOTS,
     MAX_CHANGED_KEYS,
@@ -39,6 +39,7 @@ from dynamo_ray.core.repair.transfer_source import (
     SILENCE_MS,
 )
 from dynamo_ray.core.repair.transfer_target import SESSION_MS
+from dynamo_ray.core.replica.blocks import BLOCK_KEYS
 from tests.core.histories import incarnation
 from tests.core.transfers import (
     ALONE,
@@ -56,8 +57,10 @@ from tests.core.transfers import (
     value_of,
 )
 
+pytestmark = pytest.mark.usefixtures("either_release")
+
 TO_B = {0: transfer_request(B)}
-MANY = keys(3 * PAGE_KEYS)
+MANY = keys(3 * BLOCK_KEYS)
 
 COMMITS_OF_A_TRANSFER = 2  # one commits the transfer, and one asks the target to confirm it
 
@@ -70,7 +73,7 @@ def world(count: int = 20, **known: Any) -> World:
 def closed(world: World) -> World:
     """Run the transfer until A has closed the partition and waits for the answer to its commit."""
     world.slow = {B}
-    while "CommitTransfer" not in world.kinds:
+    while "CommitTransfer" not in world.steps:
         world.tick(A)
         assert world.now_ms < RETRY_MS
     assert world.nodes[A].source.closed == {0}
@@ -114,7 +117,10 @@ def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_co
 
     def observe(message: Any) -> None:
         status = at.nodes[A].source.status(repr)
-        if isinstance(message, Compare) and (int(status["keys"]), is_closed()) not in seen:
+        if (
+            isinstance(message, Compare | CompareLeaves)
+            and (int(status["keys"]), is_closed()) not in seen
+        ):
             seen.append((int(status["keys"]), is_closed()))
 
     def is_closed() -> bool:
@@ -124,7 +130,7 @@ def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_co
     at.run()
     assert seen == [(0, False), (len(MANY), False), (len(MANY), True)]
     assert at.disks[B][0] == MANY
-    assert at.kinds[0] == "Offer" and at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
+    assert at.steps[0] == "Offer" and at.steps.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
 def test_transfer_catches_up_on_heavy_concurrent_writes_before_it_blocks_writes() -> None:
@@ -132,7 +138,7 @@ def test_transfer_catches_up_on_heavy_concurrent_writes_before_it_blocks_writes(
     compared: list[bool] = []
 
     def write(message: Any) -> None:
-        if isinstance(message, Compare):
+        if isinstance(message, Compare | CompareLeaves):
             compared.append(bool(at.nodes[A].source.closed))
         elif isinstance(message, Merge) and len(compared) == 1:
             for number in range(3 * MAX_LAG_KEYS):
@@ -150,10 +156,14 @@ def test_transfer_source_polls_once_per_tick_while_the_target_builds_its_merkle_
 ) -> None:
     """Asking again immediately would keep both nodes in a busy loop."""
     at = world(20)
+    at.use_earlier_release()
     asked: list[int] = []
 
     def observe(message: Any) -> None:
-        if isinstance(message, Compare) and bool(at.nodes[A].source.closed) is is_closed:
+        if (
+            isinstance(message, Compare | CompareLeaves)
+            and bool(at.nodes[A].source.closed) is is_closed
+        ):
             patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
             asked.append(at.now_ms)
             assert len(asked) == len(set(asked))
@@ -192,7 +202,7 @@ def spans(of: list[int]) -> float:
 @pytest.mark.extended
 def test_transfer_is_throttled_for_client_traffic_except_while_it_blocks_writes() -> None:
     """Clients have priority, except that a closed partition blocks their writes and must hurry."""
-    at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    at = World(ALONE, {A: [keys(8 * BLOCK_KEYS)]}, transfer_requests=TO_B)
     sent = questions_of(at, others=4, asks=True)
     assert spans(sent[False]) > 0.8 * 5 * 100 / TRANSFER_SHARE
     assert spans(sent[True]) < 100 + 2 * TICK_MS
@@ -201,7 +211,7 @@ def test_transfer_is_throttled_for_client_traffic_except_while_it_blocks_writes(
 @pytest.mark.extended
 def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     """Pauses must not be rounded to ticks, because bursts of pages would delay clients."""
-    at = World(ALONE, {A: [keys(40 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    at = World(ALONE, {A: [keys(40 * BLOCK_KEYS)]}, transfer_requests=TO_B)
     sent = []
 
     def busy(message: Any) -> None:
@@ -223,7 +233,7 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
 def test_transfer_runs_at_full_speed_if_it_is_the_only_one_or_no_clients_are_active(
     others: int, asks: bool
 ) -> None:
-    at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    at = World(ALONE, {A: [keys(8 * BLOCK_KEYS)]}, transfer_requests=TO_B)
     assert spans(questions_of(at, others, asks)[False]) < 100 + 2 * TICK_MS
 
 
@@ -254,7 +264,7 @@ def test_transfers_that_involve_the_same_machine_share_one_rate_limit(
     source.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
     source.on_tick(TICK_MS, frozenset())
     source.on_tick(2 * TICK_MS, frozenset(down))
-    assert source._limiter._share == pytest.approx(duty_cycle)
+    assert source.limiter._share == pytest.approx(duty_cycle)
 
 
 def test_node_with_transfers_to_two_targets_alternates_between_the_targets() -> None:
@@ -294,7 +304,7 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
             at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
         at.tick()
         assert at.now_ms < 60_000
-    assert at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER, (
+    assert at.steps.count("CommitTransfer") == COMMITS_OF_A_TRANSFER, (
         "the partition is closed only once"
     )
     received, left = at.disks[B][0], at.disks[A][0]  # A has started to delete its copy
@@ -303,6 +313,7 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
 
 def test_write_acknowledged_during_a_transfer_reaches_the_target() -> None:
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
+    at.nodes[A].on_rate_limits(1, 100_000)  # so that it takes many ticks
     acknowledged = set()
     for number in range(60):
         at.tick()
@@ -317,14 +328,14 @@ def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
     at = world(20)
 
     def write(message: Any) -> None:
-        if isinstance(message, Merge) and at.kinds.count("Merge") == 1:
+        if isinstance(message, Merge) and at.steps.count("Merge") == 1:
             assert isinstance(at.put(A, b"k0000"), Minted)
 
     at.on_sent = write
     at.run(10)
     sent = at.disks[B][0]
     assert at.published and sent.keys() == keys(20).keys() and sent[b"k0000"] != value_of(0)
-    assert at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
+    assert at.steps.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
 def test_transfers_to_different_targets_are_published_in_one_ring_change() -> None:
@@ -367,7 +378,7 @@ def while_another_is_copied() -> World:
     )
     at.stalled = {C}
     at.run(5)
-    assert at.kinds[-1] == "Merge" and "CommitTransfer" not in at.kinds
+    assert at.steps[-1] == "Merge" and "CommitTransfer" not in at.steps
     return at
 
 
@@ -446,7 +457,7 @@ def test_transfer_keeps_keys_that_only_the_target_has() -> None:
     at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
     at.run(10)
     assert at.published and at.disks[B][0] == {**keys(3), b"other": value_of(9)}
-    assert "Fetch" not in at.kinds
+    assert "Fetch" not in at.steps
 
 
 # A slot is published only after the target has all its data.
@@ -465,7 +476,7 @@ def test_new_owner_is_published_only_after_it_has_promised_to_keep_the_data() ->
     at = world()
     at.full = {B}
     at.run(8)
-    assert "CommitTransfer" in at.kinds and not at.published
+    assert "CommitTransfer" in at.steps and not at.published
     at.full = set()
     at.run(20)
     assert at.granted[B] == {0: (0, 1)} and at.published
@@ -489,13 +500,13 @@ def written_late(at: World) -> World:
     """Write a key during the first comparison, and stall A's log so that the write is pending."""
 
     def write(message: Any) -> None:
-        if isinstance(message, Compare) and not at.held(A):
+        if isinstance(message, Compare | CompareLeaves) and not at.held(A):
             at.stalled = {A}
             assert at.put(A, b"late") is None
 
     at.on_sent = write
     at.run(10)
-    assert step_of(at) == "closing" and at.kinds == ["Offer", "Compare"]
+    assert step_of(at) == "closing" and at.steps == ["Offer", "Compare"]
     return at
 
 
@@ -523,14 +534,14 @@ def test_transfer_delivers_the_last_write_of_a_key_that_always_has_an_unlogged_c
 
 def test_source_whose_log_fails_resumes_a_transfer_that_blocked_no_writes() -> None:
     at = world(5)
-    at.nodes[A].source._limiter._bytes = -(10**12)  # keeps the transfer from copying
+    at.nodes[A].source.limiter._bytes = -(10**12)  # keeps the transfer from copying
     at.run(1)
     at.fail_append(A)
     at.run(3)
     at.nodes[A].on_incarnation(incarnation(99))
-    at.nodes[A].source._limiter._bytes = 0
+    at.nodes[A].source.limiter._bytes = 0
     at.run(20)
-    assert at.owners() == {B} and at.kinds.count("Offer") == 1
+    assert at.owners() == {B} and at.steps.count("Offer") == 1
 
 
 def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -> None:
@@ -548,12 +559,13 @@ def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -
 def test_transfer_does_not_commit_until_the_merkle_tree_includes_the_latest_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(World, "is_earlier_release", True)
     at = written_late(world(0))
     at.advance(A)
     with monkeypatch.context() as patch:
         patch.setattr(at.nodes[A].replica.forest, "is_up_to_date", lambda partition: False)
         at.run(5)
-        assert step_of(at) == "closing" and "CommitTransfer" not in at.kinds
+        assert step_of(at) == "closing" and "CommitTransfer" not in at.steps
     at.run(3)
     assert b"late" in at.disks[B][0] and at.published
 
@@ -563,7 +575,7 @@ def test_transfer_is_not_committed_if_the_message_with_its_last_keys_is_lost() -
     at.lost = (Merge,)
     at.advance(A)
     at.run(3)
-    assert at.kinds[-1] == "Merge" and not at.published and not at.nodes[A].source.closed
+    assert at.steps[-1] == "Merge" and not at.published and not at.nodes[A].source.closed
     at.lost = ()
     at.run(20)
     assert b"late" in at.disks[B][0] and at.published
@@ -597,10 +609,10 @@ def test_partition_transfer_that_loses_a_message_keeps_the_source_writable_and_i
     kind: type[Any],
 ) -> None:
     at = world()
-    at.lost = (kind,)
+    at.lost = (kind, CompareLeaves) if kind is Compare else (kind,)
     at.run(RETRY_MS // 100)
     assert not at.published and not at.nodes[A].source.closed
-    assert at.kinds.count(kind.__name__) == 1, "no immediate retry"
+    assert at.steps.count(kind.__name__) == 1, "no immediate retry"
     at.lost = ()
     at.run(30)
     assert at.published and at.disks[B] == [keys(20)]
@@ -657,7 +669,7 @@ def test_new_owner_is_not_published_if_the_disk_of_the_source_is_full() -> None:
     at = world()
     at.full = {A}
     at.run(30)
-    assert "CommitTransfer" in at.kinds and at.owners() == {A} and not at.nodes[A].source.closed
+    assert "CommitTransfer" in at.steps and at.owners() == {A} and not at.nodes[A].source.closed
     at.full = set()
     at.run(30)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -667,8 +679,9 @@ def test_possibly_incomplete_partition_is_not_transferred() -> None:
     """The source may lack acknowledged writes, but the target would count as complete."""
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
+    at.nodes[A].rebuild.on_tick = lambda *state: []
     at.run(40)
-    assert "CommitTransfer" not in at.kinds and not at.published
+    assert "CommitTransfer" not in at.steps and not at.published
     at.nodes[A].replica.doubted = frozenset()
     at.run(30)
     assert at.published
@@ -680,9 +693,9 @@ def test_restarted_source_does_not_resend_keys_the_target_has() -> None:
     assert not at.nodes[A].source.closed
     at.advance(B)
     assert not at.published
-    sent = at.kinds.count("Merge")
+    sent = at.steps.count("Merge")
     at.run(30)
-    assert at.published and at.kinds.count("Merge") == sent, "no key is sent twice"
+    assert at.published and at.steps.count("Merge") == sent, "no key is sent twice"
 
 
 def test_transfer_resends_the_keys_that_its_target_lost_in_a_restart() -> None:
@@ -724,7 +737,7 @@ def test_transfer_starts_over_if_its_target_changes() -> None:
     at = world()
     at.stalled = {B}
     at.run(5)
-    assert step_of(at) == "copying" and at.kinds[-1] == "Merge"
+    assert step_of(at) == "copying" and at.steps[-1] == "Merge"
     at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
     at.sent.clear()
     at.advance(B)
@@ -823,7 +836,7 @@ def test_replacement_node_does_not_hand_off_a_partition_before_it_has_claimed_ow
     at.learn(C, View(removals={A: C}))
     for _ in range(5):
         at.tick(C)
-    assert "Offer" not in at.kinds
+    assert "Offer" not in at.steps
     at.tell()
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.run(10)
@@ -841,9 +854,9 @@ def with_target_that_knows_another_ring() -> World:
 def test_transfer_refused_for_a_ring_mismatch_is_retried_before_the_next_tick() -> None:
     at = with_target_that_knows_another_ring()
     at.tick(A)
-    assert at.kinds == ["Offer"]
+    assert at.steps == ["Offer"]
     at.tick(C)
-    assert at.kinds.count("Offer") == 2
+    assert at.steps.count("Offer") == 2
 
 
 def test_transfer_retries_back_off_while_the_ring_versions_differ(
@@ -852,10 +865,10 @@ def test_transfer_retries_back_off_while_the_ring_versions_differ(
     at = with_target_that_knows_another_ring()
     monkeypatch.setattr(at, "tell", lambda *nodes: None)
     at.run(10 * RETRY_MS // TICK_MS)
-    assert 10 <= at.kinds.count("Offer") <= 16
+    assert 10 <= at.steps.count("Offer") <= 16
 
 
-@pytest.mark.parametrize(("count", "offers"), [(3, 3), (PAGE_KEYS + 1, 1)])
+@pytest.mark.parametrize(("count", "offers"), [(3, 3), (BLOCK_KEYS + 1, 1)])
 def test_transfers_of_small_partitions_open_in_parallel_but_send_data_one_at_a_time(
     count: int, offers: int
 ) -> None:
@@ -864,7 +877,7 @@ def test_transfers_of_small_partitions_open_in_parallel_but_send_data_one_at_a_t
     at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {A: held}, transfer_requests=requests)
     at.stalled = {B}
     at.run(2)
-    assert (at.kinds.count("Offer"), at.kinds.count("Merge")) == (offers, 1)
+    assert (at.steps.count("Offer"), at.steps.count("Merge")) == (offers, 1)
     at.advance(B)
     at.run()
     assert at.disks[B] == held and all(at.owners(slot) == {B} for slot in requests)

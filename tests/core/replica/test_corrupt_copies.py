@@ -29,4 +29,4 @@ def test_corrupt_state_does_not_spread_by_a_transfer() -> None:
     at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(B)})
     at.on_sent = corrupt
     at.run()
-    assert "Merge" in at.kinds and at.held(B) == {} and at.owners() == {A}
+    assert "MergeBlock" in at.kinds and at.held(B) == {} and at.owners() == {A}

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.core.messages.effects import RecordComplete
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.process import runtime
+from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.storage import disk as disks
 from tests.support.loopback import Loopback, run, until
 
@@ -131,7 +133,7 @@ def test_rebuild_completes_only_after_pending_log_appends_have_finished(tmp_path
             server = cluster.nodes["n1"]
             held = runtime.Event()
             appending = asyncio.create_task(server.log.run(held.wait, 30))
-            proof = asyncio.create_task(server.log.clear_doubt(frozenset({0})))
+            proof = asyncio.create_task(record_complete(server.log, RecordComplete(frozenset({0}))))
             await asyncio.sleep(0.05)
             assert not appending.done() and not proof.done()
             held.set()

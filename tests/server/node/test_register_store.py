@@ -636,7 +636,7 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
 ) -> None:
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
     monkeypatch.setattr(space, "FILE_OVERHEAD", 0)
-    monkeypatch.setattr(snapshots, "pause_after", lambda took_s, cpu_s, size: 5.0)
+    monkeypatch.setattr(snapshots, "pause_after", lambda took_s, share: 5.0)
 
     async def scenario() -> None:
         store = home.start()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.messages.effects import Persist
-from dynamo_ray.core.repair.pace import BYTES_PER_SECOND, MAX_PAUSE_S, pause_after
+from dynamo_ray.core.repair.pace import MAX_PAUSE_S, pause_after
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.process import runtime
@@ -134,23 +134,18 @@ def test_snapshot_slices_together_equal_the_partition() -> None:
     assert seen == maps[0]
 
 
-def test_snapshot_is_throttled_by_cpu_use_by_disk_time_and_by_byte_rate() -> None:
-    assert pause_after(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
-    assert pause_after(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
-    tenth = BYTES_PER_SECOND // 10
-    assert pause_after(0.001, 0.001, tenth) == pytest.approx(0.099), "limit: the byte rate"
-    assert pause_after(60.0, 0.0, 1) == pause_after(0.0, 0.0, 2**40) == MAX_PAUSE_S, (
-        "the pause is capped"
-    )
-    assert pause_after(0.0, 0.0, 0) == 0
+def test_snapshot_pauses_for_the_time_that_clients_need() -> None:
+    assert pause_after(0.001, 0.25) == pytest.approx(0.003)
+    assert pause_after(0.008, 1.0) == 0
+    assert pause_after(60.0, 0.5) == MAX_PAUSE_S
 
 
 def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes: list[int] = []
+    shares: list[float] = []
 
-    def rest(took_s: float, cpu_s: float, size: int) -> float:
-        assert took_s > 0 and cpu_s > 0
-        sizes.append(size)
+    def rest(took_s: float, share: float) -> float:
+        assert took_s > 0
+        shares.append(share)
         return 0.02
 
     monkeypatch.setattr(snapshots, "pause_after", rest)
@@ -160,9 +155,10 @@ def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.Mon
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": bytes(100) for i in range(1000)})
+            monkeypatch.setattr(node.node.spare, "on_sample", lambda *sample: None)
+            node.node.spare.share = 0.3
             written = await node.snapshot()
-            assert written["seconds"] > 0.02 * len(sizes) and len(sizes) == 10
-            assert sum(sizes) > 1000 * 100, "the sizes should cover all written bytes"
+            assert written["seconds"] > 0.02 * len(shares) and shares == [0.3] * 10
 
     run_for_real(scenario())
 
@@ -328,9 +324,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
 
     monkeypatch.setattr(SnapshotWriter, "abandon", abandon_slowly)
     if when == "resting":
-        monkeypatch.setattr(
-            snapshots, "pause_after", lambda took_s, cpu_s, size: 30.0 if size else 0.0
-        )
+        monkeypatch.setattr(snapshots, "pause_after", lambda took_s, share: 30.0)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:

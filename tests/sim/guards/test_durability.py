@@ -10,10 +10,6 @@ import pytest
 from dynamo_ray.core.coordination import get
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Fetched
-from dynamo_ray.core.messages.repair import (
-    Copied,
-    Copy,
-)
 from dynamo_ray.core.node import node
 from dynamo_ray.core.node.unlogged import LogBacklog
 from dynamo_ray.core.repair import (
@@ -209,11 +205,12 @@ def doubting_owner_counts(patch: Patch) -> None:
 
 
 def doubting_owner_ends_doubt(patch: Patch) -> None:
-    def on_page(self: rebuild.Rebuild, name: bytes, request: Copy, page: Copied) -> object:
-        return original(self, name, request, replace(page, complete=True))
+    def on_end(self: rebuild.Rebuild, *outcome) -> None:
+        self.sync.current.is_peer_complete = True
+        original(self, *outcome)
 
-    original = rebuild.Rebuild.on_page
-    patch.setattr(rebuild.Rebuild, "on_page", on_page)
+    original = rebuild.Rebuild.on_end
+    patch.setattr(rebuild.Rebuild, "on_end", on_end)
 
 
 def fsync_is_tried_again(patch: Patch) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.core.coordination import coordinator, requests
 from dynamo_ray.core.messages.effects import Send
-from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge
+from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.messages.repair import (
     Confirm,
     Reap,
@@ -20,7 +20,7 @@ from dynamo_ray.core.repair import (
     reap,
     sync,
 )
-from dynamo_ray.core.repair.sync import Comparison
+from dynamo_ray.core.repair.comparison import Comparison
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.versions.version import (
     State,
@@ -213,23 +213,22 @@ def confirmed_before_the_fsync(patch: Patch) -> None:
 def fetched_states_merged_late(patch: Patch) -> None:
     """Keep the states fetched by anti-entropy and merge them again 1.5 seconds later."""
 
-    def on_fetched(
-        self: sync.AntiEntropy, current: Comparison, question: Fetch, reply: Fetched
-    ) -> Sequence[object]:
-        kept.setdefault(id(self), []).append((self._now_ms, question, reply.states))
-        return original_on_fetched(self, current, question, reply)
+    def receive(self: Comparison, keys: Sequence[bytes], states: Sequence[bytes]) -> object:
+        if keys:
+            late = Merge(keys[:1], [self.task.partition], states[:1])
+            kept.setdefault(id(self.traffic), []).append((self.began_ms, late))
+        return original_receive(self, keys, states)
 
-    def on_tick(self: sync.AntiEntropy, now_ms: int) -> list[object]:
-        effects: list[object] = list(original_on_tick(self, now_ms))
-        for at_ms, question, states in kept.get(id(self), []):
-            if at_ms + 1_500 <= now_ms and question.keys[0] not in self._replica.maps[0]:
-                late = Merge(question.keys[:1], question.partitions[:1], states[:1])
+    def on_tick(self: sync.AntiEntropy, now_ms: int, unreachable) -> list[object]:
+        effects: list[object] = list(original_on_tick(self, now_ms, unreachable))
+        for at_ms, late in kept.get(id(self.traffic), []):
+            if at_ms + 1_500 <= now_ms and late.keys[0] not in self._replica.maps[0]:
                 effects.append(Send(self._replica.node, late))
         return effects
 
-    kept: dict[int, list[tuple[int, Fetch, Sequence[bytes]]]] = {}
-    original_on_fetched, original_on_tick = sync.AntiEntropy._on_fetched, sync.AntiEntropy.on_tick
-    patch.setattr(sync.AntiEntropy, "_on_fetched", on_fetched)
+    kept: dict[int, list[tuple[int, Merge]]] = {}
+    original_receive, original_on_tick = Comparison.receive, sync.AntiEntropy.on_tick
+    patch.setattr(Comparison, "receive", receive)
     patch.setattr(sync.AntiEntropy, "on_tick", on_tick)
 
 

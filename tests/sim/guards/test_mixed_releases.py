@@ -165,4 +165,4 @@ def test_node_of_an_older_release_takes_part_in_paxos_without_the_newer_batch_me
         monkeypatch.setattr(NodeFeatureNegotiation, "nodes_support", lambda *_: True)
         install(Level.BULK_ROUNDS, second)
         assert paxos_requests(12) == {Accept.KIND, Vote.KIND}
-        assert "an unsupported bulk round" in str(run.cluster.history.violations)
+        assert "the unsupported kind" in str(run.cluster.history.violations)

@@ -6,17 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.messages.repair import (
-    Compared,
-)
 from dynamo_ray.core.node import node
 from dynamo_ray.core.repair import (
-    compare,
+    block_comparison,
     rounds,
-    sync,
 )
-from dynamo_ray.core.repair.sync import Comparison
-from dynamo_ray.core.replica import forest, hints, merkle, replica
+from dynamo_ray.core.replica import fingerprints, hints, replica
 from dynamo_ray.sim.faults.schedule import Fault
 from tests.sim.guards.scenarios import (
     HOT,
@@ -77,20 +72,16 @@ def edge_triggered(patch: Patch) -> None:
 
 
 def differences_ignored(patch: Patch) -> None:
-    def on_compared(self: sync.AntiEntropy, current: Comparison, reply: Compared) -> bool:
-        current.is_compared = True
-        return True
-
-    patch.setattr(sync.AntiEntropy, "_on_compared", on_compared)
+    patch.setattr(block_comparison, "differing_leaves", lambda ours, theirs: [])
 
 
 def only_keys_are_hashed(patch: Patch) -> None:
-    for module in (merkle, sync, compare):
-        patch.setattr(module, "digest", lambda state: bytes(16))
+    original = fingerprints.fingerprint
+    patch.setattr(fingerprints, "fingerprint", lambda key, state: original(key, b""))
 
 
 def nothing_is_marked(patch: Patch) -> None:
-    patch.setattr(forest.MerkleForest, "on_changed", lambda *rest: None)
+    patch.setattr(fingerprints.Fingerprints, "on_changed", lambda *rest: None)
 
 
 def downtime_ignored(patch: Patch) -> None:
@@ -142,7 +133,7 @@ GUARDS = (
     ),
     Guard(
         "level-triggered",
-        "Merkle trees hash each key's state, not only the key",
+        "fingerprints hash each key's state, not only the key",
         only_keys_are_hashed,
         COMPARING,
         owner_misses_writes_while_down,
@@ -150,7 +141,7 @@ GUARDS = (
     ),
     Guard(
         "level-triggered",
-        "a write invalidates the cached digest of its Merkle tree bucket",
+        "a write invalidates its key's fingerprint",
         nothing_is_marked,
         replace(COMPARING, think_us=400 * MS),
         owner_misses_writes_while_paused,

@@ -1,4 +1,4 @@
-"""Tests of the Merkle comparison between two owners: its messages, limits and failures."""
+"""Tests of the Merkle comparison with an earlier release: its messages, limits and failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair import sync as syncs
+from dynamo_ray.core.repair import earlier_releases as syncs
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
@@ -54,6 +55,7 @@ class World:
             replica = Replica(node, settings, [of], frozenset({0}))
             self.nodes[node] = Node(replica, settings, placement(ring, settings))
             self.nodes[node].on_incarnation(incarnation(1))
+            replica.without_blocks = frozenset(held)
 
     def tick(self, node: bytes, passed_ms: int = 1100) -> None:
         self.now_ms += passed_ms
@@ -176,7 +178,7 @@ def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
 ) -> None:
     monkeypatch.setattr(syncs, "PAGE_KEYS", 3)
     monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 5)
-    large = state(version(dot("a", 1), bytes(syncs.PAGE_BYTES // 2)))
+    large = state(version(dot("a", 1), bytes(BLOCK_BYTES // 2)))
     a = {b"a%02d" % i: OLD for i in range(8)} | {b"big%d" % i: large for i in range(3)}
     b = {b"b%02d" % i: OLD for i in range(8)} | {b"huge%d" % i: large for i in range(3)}
     world = pair(dict(a), dict(b))
@@ -190,7 +192,7 @@ def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
         if isinstance(message, Fetch | Merge):
             size = sum(len(world.held(A)[key]) for key in message.keys)
             assert len(message.keys) <= 3
-            assert len(message.keys) == 1 or size <= syncs.PAGE_BYTES
+            assert len(message.keys) == 1 or size <= BLOCK_BYTES
         if isinstance(message, Merge):
             pushed += message.keys
     assert sorted(pushed) == sorted(a)  # each key is pushed once, despite the paging
@@ -428,7 +430,7 @@ def test_possibly_incomplete_replica_starts_no_merkle_comparison() -> None:
     world = pair({b"k": OLD}, {})
     world.nodes[A].replica.doubted = frozenset({0})
     world.tick(A)
-    assert world.sent == []
+    assert world.kinds == ["Copy"], "only its rebuild runs"
 
 
 def test_key_deleted_during_a_merkle_comparison_is_not_sent() -> None:

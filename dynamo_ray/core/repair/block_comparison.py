@@ -1,0 +1,102 @@
+"""The comparison of a partition by fingerprints (replica/fingerprints.py).
+
+The nodes first compare the roots and leaves of their hash trees. For the leaves that differ, the
+receiver lists its fingerprints, and gets blocks of the states whose fingerprints it lacks.
+"""
+
+from __future__ import annotations
+
+from dynamo_ray.core.messages.repair import (
+    CompareLeaves,
+    FetchBlock,
+    FingerprintList,
+    LeafDigests,
+    ListFingerprints,
+    MergeBlock,
+)
+from dynamo_ray.core.repair.comparison import (
+    Comparison,
+    ComparisonError,
+    Direction,
+    Steps,
+    Wait,
+    require,
+)
+from dynamo_ray.core.replica.blocks import BLOCK_KEYS
+from dynamo_ray.core.replica.fingerprints import (
+    FINGERPRINT,
+    Selection,
+    differing_leaves,
+    position_of,
+    width_for,
+)
+
+LISTED_KEYS = 3800  # about so many fingerprints go into one message
+MAX_HASHING_STEPS = 2000  # a later comparison continues where this one gave up
+
+
+class BlockComparison(Comparison):
+    def steps(self) -> Steps[None]:
+        theirs = yield from self._compare_roots()
+        if not theirs.digests:
+            return
+        width = width_for(theirs.keys)
+        require(len(theirs.digests) == width * FINGERPRINT.size)
+        ours = self.replica.fingerprints.digests(self.task.partition, width)
+        differing = differing_leaves(ours, theirs.digests)
+        listed = min(LISTED_KEYS, self.block_bytes // FINGERPRINT.size)
+        step = max(1, listed * width // max(1, theirs.keys))
+        for start in range(0, len(differing), step):
+            leaves = bytearray(width)
+            for leaf in differing[start : start + step]:
+                leaves[leaf] = 1
+            if Direction.PULL in self.direction:
+                yield from self._pull(bytes(leaves))
+            if Direction.PUSH in self.direction:
+                yield from self._push(bytes(leaves))
+
+    def _compare_roots(self) -> Steps[LeafDigests]:
+        """Return the peer's digests. Both nodes hash some of their changed keys per round trip."""
+        fingerprints, partition = self.replica.fingerprints, self.task.partition
+        for _ in range(MAX_HASHING_STEPS):
+            yield Wait.LIMITER
+            root = fingerprints.digests(partition, 1) if fingerprints.refresh(partition) else b""
+            request = CompareLeaves(partition, len(self.replica.maps[partition]), root)
+            reply = yield from self.ask(request, LeafDigests)
+            if root and reply.digests is not None:
+                require(type(reply.digests) is bytes and type(reply.keys) is int)
+                require(reply.keys >= request.keys)
+                self.traffic.spend(len(reply.digests))
+                self.is_peer_complete = reply.complete is True
+                return reply
+        raise ComparisonError
+
+    def _pull(self, leaves: bytes) -> Steps[None]:
+        partition, after = self.task.partition, b""
+        known = self.replica.fingerprints.listed(partition, leaves)
+        while True:
+            yield Wait.LIMITER
+            self.traffic.spend(len(leaves) + len(known))
+            request = FetchBlock(partition, leaves, known, after, self.replica.node in self.full)
+            block = yield from self.ask_for_block(request)
+            require(not block.keys or position_of(block.keys[-1]) > position_of(after))
+            yield from self.receive(block.keys, block.states)
+            if len(block.keys) < max(1, block.size):
+                return
+            after = block.keys[-1]
+
+    def _push(self, leaves: bytes) -> Steps[None]:
+        replica, partition, after = self.replica, self.task.partition, b""
+        yield Wait.LIMITER
+        reply = yield from self.ask(ListFingerprints(partition, leaves), FingerprintList)
+        known = reply.fingerprints
+        require(type(known) is bytes and not len(known) % FINGERPRINT.size)
+        self.traffic.spend(len(leaves) + len(known))
+        while True:
+            yield Wait.LIMITER
+            wanted = Selection(leaves, known, after, self.task.node in self.full)
+            keys = replica.fingerprints.select(partition, wanted, BLOCK_KEYS, replica.expired_ms)
+            consumed = yield from self.send(keys, MergeBlock)
+            if consumed == len(keys) < BLOCK_KEYS:
+                return
+            after = keys[consumed - 1]

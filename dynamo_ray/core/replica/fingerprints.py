@@ -1,0 +1,162 @@
+"""The fingerprints of a node's keys, from which anti-entropy builds its hash trees (Dynamo §4.7).
+
+A fingerprint has 64 bits: 16 from the key's hash, and 48 from a hash of the key and its state. The
+leading bits select the key's leaf. A leaf's digest is the XOR of its fingerprints, and the root is
+the XOR of all. A tree of any width thus follows from the fingerprints, without a look at any state.
+
+A write only discards its key's fingerprint, so a comparison hashes just the keys that have changed
+since the last one. native/table/fingerprints.c computes the same results.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import blake2b
+from heapq import nsmallest
+from itertools import filterfalse, pairwise
+from typing import NamedTuple
+from zlib import crc32
+
+from dynamo_ray.core.versions.garbage import is_live
+from dynamo_ray.core.versions.self_contained import is_droppable
+from dynamo_ray.core.versions.version import (
+    EXPIRY,
+    HASH_BYTES,
+    KIND_IN_VERSION,
+    LENGTH_IN_VERSION,
+    NEVER,
+    VERSION,
+    Kind,
+    is_canonical,
+    version_offsets,
+)
+
+FINGERPRINT = struct.Struct(">Q")
+KEYS_PER_LEAF = 16
+MAX_WIDTH = 4096
+STEP_KEYS = 1000
+STEP_BYTES = 4 * 1024 * 1024
+IDLE_MS = 30_000
+
+
+class Selection(NamedTuple):
+    """The keys of a partition that another node needs, in the order of `position_of`."""
+
+    leaves: bytes  # a flag for each leaf of the tree
+    known: bytes  # the other node's fingerprints in the flagged leaves
+    after: bytes  # the last key of the previous block
+    only_deleted: bool  # the other node is full
+
+
+def fingerprint(key: bytes, state: bytes) -> int:
+    """Return the fingerprint of a key's state. Purging an expired value does not change it."""
+    parts = [state]
+    if is_canonical(state):
+        offsets = version_offsets(state)
+        parts = [state[: offsets[0]]]
+        for start, end in pairwise(offsets):
+            fields, checksum = bytearray(state[start : start + LENGTH_IN_VERSION]), 0
+            if fields[EXPIRY] == NEVER:
+                checksum = crc32(memoryview(state)[start + VERSION.size : end])
+            elif fields[KIND_IN_VERSION] == Kind.PURGED:
+                fields[KIND_IN_VERSION] = Kind.VALUE
+            parts += bytes(fields), checksum.to_bytes(4, "big")
+    hashed = blake2b(b"".join(parts) + key, digest_size=HASH_BYTES).digest()
+    # The C code uses 0 and 1 for places without a fingerprint.
+    return max(2, position_of(key)[0] << 48 | int.from_bytes(hashed[:6], "big"))
+
+
+def position_of(key: bytes) -> tuple[int, bytes]:
+    """Return a key's place in the order of blocks, which no change of the partition affects."""
+    return crc32(key) & 0xFFFF, key
+
+
+def width_for(keys: int) -> int:
+    """Return the number of leaves of a tree for so many keys."""
+    return min(MAX_WIDTH, 1 + keys // KEYS_PER_LEAF)
+
+
+def differing_leaves(ours: bytes, theirs: bytes) -> list[int]:
+    pairs = zip(memoryview(ours).cast("Q"), memoryview(theirs).cast("Q"), strict=True)
+    return [leaf for leaf, (one, other) in enumerate(pairs) if one != other]
+
+
+class Fingerprints:
+    """The fingerprints of a node without the C extension, which keeps them only while in use."""
+
+    def __init__(self, maps: Sequence[Mapping[bytes, bytes]]) -> None:
+        self._maps = maps
+        self._cached: dict[int, dict[bytes, int]] = {}
+        self._used_ms: dict[int, int] = {}
+        self._now_ms = 0
+
+    def on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+        if cached := self._cached:
+            for partition, key in zip(partitions, keys, strict=True):
+                if partition in cached:
+                    cached[partition].pop(key, None)
+
+    def on_tick(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+        for partition in [p for p, at_ms in self._used_ms.items() if now_ms - at_ms > IDLE_MS]:
+            del self._cached[partition], self._used_ms[partition]
+
+    def changed(self, partition: int) -> int:
+        """Return the number of keys that have no fingerprint."""
+        return len(self._maps[partition]) - len(self._cached.get(partition, ()))
+
+    def refresh(self, partition: int) -> bool:
+        """Hash keys for a few milliseconds. Return True once all have a fingerprint.
+
+        The methods below hash all remaining keys at once.
+        """
+        size = 0
+        for count, hashed in enumerate(self._hash(partition), 1):
+            size += hashed
+            if count >= STEP_KEYS or size >= STEP_BYTES:
+                break
+        return self.changed(partition) <= 0
+
+    def digests(self, partition: int, width: int) -> bytes:
+        """Return the digests of the leaves of a tree of this width. A width of 1 gives the root."""
+        digests = [0] * width
+        for _, one in self._all(partition):
+            digests[(one >> 48) * width >> 16] ^= one
+        return struct.pack(f">{width}Q", *digests)
+
+    def listed(self, partition: int, leaves: bytes) -> bytes:
+        """Return the fingerprints in the flagged leaves."""
+        return b"".join(FINGERPRINT.pack(one) for _, one in self._within(partition, leaves))
+
+    def select(self, partition: int, wanted: Selection, most: int, expired_ms: int) -> list[bytes]:
+        """Return the first `most` keys of a selection."""
+        states, start = self._maps[partition], position_of(wanted.after)
+        known = {one for (one,) in FINGERPRINT.iter_unpack(wanted.known)}
+        rows = self._within(partition, wanted.leaves)
+        unknown = ((one >> 48, key) for key, one in rows if one not in known)
+
+        def is_needed(position: tuple[int, bytes]) -> bool:
+            # Owners drop expired keys at different moments, which is no difference to repair.
+            if position <= start or is_droppable(states[position[1]], expired_ms):
+                return False
+            return not (wanted.only_deleted and is_live(states[position[1]], 0))
+
+        return [key for _, key in nsmallest(most, filter(is_needed, unknown))]
+
+    def _within(self, partition: int, leaves: bytes) -> Iterator[tuple[bytes, int]]:
+        width = len(leaves)
+        return (row for row in self._all(partition) if leaves[(row[1] >> 48) * width >> 16])
+
+    def _all(self, partition: int) -> Iterator[tuple[bytes, int]]:
+        sum(self._hash(partition))
+        states = self._maps[partition]
+        return zip(states, map(self._cached[partition].__getitem__, states), strict=True)
+
+    def _hash(self, partition: int) -> Iterator[int]:
+        """Compute the missing fingerprints one by one, and yield the size of each state."""
+        states, cached = self._maps[partition], self._cached.setdefault(partition, {})
+        self._used_ms[partition] = self._now_ms
+        for key in filterfalse(cached.__contains__, states):
+            cached[key] = fingerprint(key, state := states[key])
+            yield len(state)
