@@ -22,6 +22,7 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.version import digest
 from dynamo_ray.native.blocks import CompiledFingerprints, CompiledImporter
 from dynamo_ray.native.bulk_rules import CompiledBulkRules, CompiledGarbageRules
 from dynamo_ray.native.sources import checksum_of
@@ -209,6 +210,9 @@ class CompiledHasher(Hasher):
 
     def __init__(self, compiled: Library) -> None:
         self._compiled = compiled
+
+    def digests(self, states: list[bytes]) -> list[bytes]:
+        return self._compiled.digests(states, digest)
 
     def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
         self._compiled.mark_stale(stale, marks)

@@ -19,6 +19,7 @@ extern struct Names {
 /* Merkle tree hashing for core/replica/forest.py. The docstrings are in module.c. */
 PyObject *mark_stale(PyObject *module, PyObject *args);
 PyObject *find_stale(PyObject *module, PyObject *args);
+PyObject *digests(PyObject *module, PyObject *args);
 PyObject *entries(PyObject *module, PyObject *args);
 
 /* The method `garbage` of a Table, for core/repair/sweep.py. */

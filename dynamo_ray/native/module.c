@@ -7,6 +7,8 @@ static PyMethodDef functions[] = {
     {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
     {"find_stale", find_stale, METH_VARARGS,
      "Return (bucket, key) for each key in a slice whose Merkle bucket is flagged."},
+    {"digests", digests, METH_VARARGS,
+     "digests(states, slow): return each state's digest, from `slow` unless it is simple."},
     {"entries", entries, METH_VARARGS,
      "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
      "Return (encoded bytes, index of the next key, bytes of states hashed)."},

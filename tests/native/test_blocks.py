@@ -12,8 +12,9 @@ import pytest
 from dynamo_ray.core.messages.repair import MergeBlock
 from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.fingerprints import Fingerprints, Selection
+from dynamo_ray.core.replica.forest import Hasher
 from dynamo_ray.core.versions.version import hide_expired, is_simple
-from dynamo_ray.native import module, new_map
+from dynamo_ray.native import CompiledHasher, module, new_map
 from dynamo_ray.native.blocks import CompiledFingerprints
 from tests.native.test_node_fast_path import NODES, WALL_MS, Served, compiled, frame_of, history
 
@@ -70,6 +71,10 @@ def test_damaged_states_have_equal_fingerprints():
     plain = {b"%d" % i: state[: i % 120] for i, state in enumerate(many_states())}
     table = module().Table(plain)
     assert Fingerprints([plain]).listed(0, b"\1") == table.fingerprints(b"\1")
+
+
+def test_digests_of_a_block_are_equal():
+    assert CompiledHasher(module()).digests(many_states()) == Hasher().digests(many_states())
 
 
 def test_hashing_is_limited_per_call_in_keys_and_bytes():

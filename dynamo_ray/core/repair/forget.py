@@ -7,10 +7,12 @@ all nodes have agreed. This module answers the requests of that agreement protoc
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
+from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
@@ -22,6 +24,8 @@ from dynamo_ray.core.versions.pruning import (
     writers_in,
 )
 from dynamo_ray.core.versions.version import decode, digest, hide_expired
+
+MAX_BLOCK_BYTES = 2 * 1024 * 1024
 
 
 def purge(replica: Replica, partition: int, keys: Sequence[bytes], expired_ms: int) -> list[Effect]:
@@ -62,8 +66,7 @@ def confirm(
     # (rule durable-release).
     columns = message.keys, message.partitions, message.digests
     if message.writers:
-        same = [_holds(replica, *row) for row in zip(*columns, message.writers, strict=True)]
-        reply = Confirmed(same, backups)
+        reply = Confirmed(_holds_each(replica, message), backups)
     else:
         rows = zip(*columns, strict=True)
         reply = Confirmed(
@@ -77,11 +80,12 @@ def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[
     dead: dict[int, dict[bytes, None]] = {}  # a scan may have found a key twice
     dates = message.dates_s or [0] * len(message.keys)
     columns = message.keys, message.partitions, message.digests, message.writers, dates
-    for key, partition, expected, writers, date_s in zip(*columns, strict=True):
-        if partition in replica.owned and _holds(replica, key, partition, expected, writers):
+    rows = compress(zip(*columns, strict=True), _holds_each(replica, message))
+    for key, partition, expected, writers, date_s in rows:
+        if partition in replica.owned:
             if writers is None:
                 dead.setdefault(partition, {})[key] = None
-            else:
+            elif _holds(replica, key, partition, expected, writers):  # unless just pruned
                 _prune(replica, key, partition, expected, writers_in(writers), date_s, changes)
     for partition, keys in dead.items():
         replica.remove_dead(partition, list(keys), retried_ms, changes)
@@ -94,6 +98,19 @@ def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[
 def _is_old(replica: Replica, key: bytes, partition: int, limit_ms: int) -> bool:
     held = replica.maps[partition].get(key)
     return held is None or is_collectable(decode(held), limit_ms)
+
+
+def _holds_each(replica: Replica, message: Confirm | Reap) -> list[bool]:
+    """Return `_holds` for each key. Most are hashed as one block, to keep up with writes in C."""
+    block = read_block(replica.maps, list(message.partitions), list(message.keys), MAX_BLOCK_BYTES)
+    found = dict(zip(block.keys, replica.forest.hasher.digests(block.states), strict=True))
+    whole, hinted = replica.owned - replica.doubted, replica.hints.of_key
+    columns = message.keys, message.partitions, message.digests, message.writers
+    return [
+        (found.get(key) == expected and partition in whole and key not in hinted)
+        or _holds(replica, key, partition, expected, writers)
+        for key, partition, expected, writers in zip(*columns, strict=True)
+    ]
 
 
 def _holds(

@@ -29,6 +29,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.repair.backed_up import BackedUp
+from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
@@ -137,18 +138,20 @@ class Reaper:
 
     def add_dead(self, partition: int, keys: Sequence[bytes]) -> None:
         """Queue keys that were found dead just now."""
-        states = self._replica.maps[partition]
         most = min(BATCH_KEYS[-1], BATCH_KEYS[0] * (1 + len(self._ready) // 8))
-        batch = None
-        for key in keys if self._leads(partition) else ():
-            batch, state = batch or self._batch_for(partition, False), states[key]
-            batch.keys.append(key)
-            batch.partitions.append(partition)
-            batch.digests.append(digest(state))
-            batch.size += len(key) + len(state)
+        left = list(keys) if self._leads(partition) else []
+        while left:
+            batch = self._batch_for(partition, False)
+            room = self._max_bytes - batch.size
+            some = left[: max(1, min(most - len(batch.keys), room // max(map(len, left))))]
+            block = read_block(self._replica.maps, [partition] * len(some), some, room)
+            del left[: block.consumed]
+            batch.keys += block.keys
+            batch.partitions += block.partitions
+            batch.digests += self._replica.forest.hasher.digests(block.states)
+            batch.size += block.size + sum(map(len, block.keys))
             if len(batch.keys) >= most or batch.size >= self._max_bytes:
                 self._ready.append(self._filling.pop(False))
-                batch = None
 
     def add_clock(self, partition: int, key: bytes) -> None:
         """Queue a key if its clock has entries to prune or to date."""
@@ -195,7 +198,10 @@ class Reaper:
         for batch in waiting:
             if batch.due_ms is None:
                 batch.due_ms = now_ms + self._pause_ms(batch)
-            (self._ready if batch.due_ms <= now_ms else self._waiting).append(batch)
+            if batch.due_ms > now_ms:
+                self._waiting.append(batch)
+            else:  # it goes first, or a long queue would keep any key from leaving
+                self._ready.insert(sum(one.is_confirmed for one in self._ready), batch)
         self._key_count = sum(len(batch.keys) for batch in (*self._ready, *self._waiting))
         return self._confirm_next()
 

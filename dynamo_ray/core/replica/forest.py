@@ -17,7 +17,7 @@ from hashlib import blake2b
 from zlib import crc32
 
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH, MerkleTree, bucket_of, entry
-from dynamo_ray.core.versions.version import HASH_BYTES
+from dynamo_ray.core.versions.version import HASH_BYTES, digest
 
 # A unit of cost takes a few microseconds. Hashing may use a tenth of the event loop's time.
 COST_PER_TICK = 10_000
@@ -38,6 +38,9 @@ class Hasher:
     """The pure-Python hashing routines for Merkle trees. The C extension has faster ones."""
 
     slice_keys = KEYS_PER_SLICE
+
+    def digests(self, states: list[bytes]) -> list[bytes]:
+        return list(map(digest, states))
 
     def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
         for partitions, keys in marks:

@@ -21,6 +21,25 @@ static void state_digest(uint8_t digest[HASH_SIZE], const StateView *state) {
     blake2b_16(digest, NULL, &(Slice){purged, sizeof purged}, 1);
 }
 
+static PyObject *digest_of(PyObject *item, PyObject *slow) {
+    Slice bytes = PyBytes_CheckExact(item) ? slice_of(item) : (Slice){NULL, 0};
+    if (!is_simple(bytes.ptr, bytes.size)) return PyObject_CallOneArg(slow, item);
+    uint8_t digest[HASH_SIZE];
+    StateView state = {
+        .head = bytes.ptr, .rest = bytes.ptr + PAYLOAD_AT, .rest_size = bytes.size - PAYLOAD_AT};
+    state_digest(digest, &state);
+    return to_bytes((Slice){digest, HASH_SIZE});
+}
+
+PyObject *digests(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *states, *slow;
+    if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &states, &slow)) return NULL;
+    PyObject *found = PyList_New(0);
+    for (Py_ssize_t i = 0; found != NULL && i < PyList_GET_SIZE(states); i++)
+        if (!append_new(found, digest_of(PyList_GET_ITEM(states, i), slow))) Py_CLEAR(found);
+    return found;
+}
+
 PyObject *find_stale(PyObject *Py_UNUSED(module), PyObject *args) {
     PyObject *keys, *found = NULL;
     Py_ssize_t start, stop;

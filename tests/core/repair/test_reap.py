@@ -408,3 +408,12 @@ def test_many_tombstones_are_all_removed() -> None:
             reply = Confirmed([True] * len(message.keys))
             for owner, reap in questions(at.on_peer(other, message, reply)).items():
                 at.on_peer(owner, reap, Merged())
+
+
+def test_second_confirmation_does_not_wait_behind_a_long_queue_of_first_ones(monkeypatch) -> None:
+    monkeypatch.setattr(reaping, "BATCH_KEYS", range(1, 2))
+    at = node(**dict.fromkeys("abcd", TOMBSTONE))
+    first = questions(tick(at, 0, LATE))
+    answered(at, first)
+    answered(at, questions(tick(at, 1, LATE)))
+    assert questions(tick(at, 1 + MESSAGE_MS, LATE))[B].keys == first[B].keys
