@@ -8,6 +8,7 @@ import itertools
 import pytest
 
 from benchmarks import joining
+from benchmarks.five import is_quiet
 from benchmarks.joining import Change, Window
 from benchmarks.report import Round
 from dynamo_ray import DynamoError
@@ -72,3 +73,18 @@ def test_measurement_period_counts_failed_operations() -> None:
     found = asyncio.run(joining.window(Failing(), ["k"], b"v", lambda: next(turns) >= 200))
     assert len(found.taken.latencies_s) == 200
     assert 0 < found.failed < 200 and found.taken.elapsed_s > 0
+
+
+@pytest.mark.parametrize(
+    ("repair", "expected"),
+    [
+        ({"round_s": 3.0, "running": None}, True),
+        ({"round_s": None, "running": None}, False),  # some comparisons have never run
+        ({"round_s": 3.0, "running": 7}, False),
+        ({}, False),  # the node does not answer
+    ],
+)
+def test_node_is_idle_only_if_no_anti_entropy_exchange_is_due(
+    repair: dict[str, object], expected: bool
+) -> None:
+    assert is_quiet(repair) is expected
