@@ -444,7 +444,7 @@ class Node:
             effects += self.rebuild.on_tick(doubted, unreachable, now_ms)
             effects += self._paced(self.sync.on_tick(now_ms, unreachable))
             effects += self.source.on_tick(now_ms, unreachable, self._is_quiet, self.spare.share)
-            effects += self.target.on_tick(now_ms)
+            effects += self.target.on_tick(now_ms, self.reaper.retried_ms)
         else:
             self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
         if self.exact is not None:

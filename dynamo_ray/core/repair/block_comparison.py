@@ -6,6 +6,8 @@ receiver lists its fingerprints, and gets blocks of the states whose fingerprint
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from dynamo_ray.core.messages.repair import (
     CompareLeaves,
     FetchBlock,
@@ -42,18 +44,27 @@ class BlockComparison(Comparison):
             return
         width = width_for(theirs.keys)
         require(len(theirs.digests) == width * FINGERPRINT.size)
-        ours = self.replica.fingerprints.digests(self.task.partition, width)
-        differing = differing_leaves(ours, theirs.digests)
+        fingerprints, partition = self.replica.fingerprints, self.task.partition
+        differing = differing_leaves(fingerprints.digests(partition, width), theirs.digests)
+        if Direction.PULL in self.direction:
+            for leaves in self._groups(differing, theirs.keys):
+                yield from self._pull(leaves)
+        if self.direction is Direction.BOTH:  # a node that was merely behind has nothing to send
+            left = differing_leaves(fingerprints.digests(partition, width), theirs.digests)
+            differing = sorted({*differing} & {*left})
+        if Direction.PUSH in self.direction:
+            for leaves in self._groups(differing, theirs.keys):
+                yield from self._push(leaves)
+
+    def _groups(self, differing: list[int], keys: int) -> Iterator[bytes]:
+        """Yield the flags of groups of leaves whose fingerprints fit into a message."""
         listed = min(LISTED_KEYS, self.block_bytes // FINGERPRINT.size)
-        step = max(1, listed * width // max(1, theirs.keys))
+        step = max(1, listed * width_for(keys) // max(1, keys))
         for start in range(0, len(differing), step):
-            leaves = bytearray(width)
+            leaves = bytearray(width_for(keys))
             for leaf in differing[start : start + step]:
                 leaves[leaf] = 1
-            if Direction.PULL in self.direction:
-                yield from self._pull(bytes(leaves))
-            if Direction.PUSH in self.direction:
-                yield from self._push(bytes(leaves))
+            yield bytes(leaves)
 
     def _compare_roots(self) -> Steps[LeafDigests]:
         """Return the peer's digests. Both nodes hash some of their changed keys per round trip."""

@@ -47,7 +47,8 @@ def purge(replica: Replica, partition: int, keys: Sequence[bytes], expired_ms: i
 def drop(replica: Replica, partition: int, keys: Sequence[bytes], retried_ms: int) -> list[Effect]:
     """Remove expired keys that need no tombstone, with their hints."""
     changes = Changes()
-    replica.remove_dead(partition, keys, retried_ms, changes)
+    replica.remove_block(partition, keys, retried_ms, changes)
+    replica.removed += len(keys)
     return [replica.record(changes)]
 
 
@@ -88,7 +89,8 @@ def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[
             elif _holds(replica, key, partition, expected, writers):  # unless just pruned
                 _prune(replica, key, partition, expected, writers_in(writers), date_s, changes)
     for partition, keys in dead.items():
-        replica.remove_dead(partition, list(keys), retried_ms, changes)
+        replica.remove_block(partition, list(keys), retried_ms, changes)
+        replica.removed += len(keys)
     if not changes:
         return [Reply(to, Merged())]
     record = replica.record(changes)

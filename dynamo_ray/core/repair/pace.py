@@ -12,7 +12,7 @@ from __future__ import annotations
 from math import ceil
 
 MAX_PAUSE_S = 1.0
-MIN_SHARE = 0.1  # so that a recovery ends under any load
+MIN_SHARE = 0.2  # so that a recovery ends under any load
 SATURATED = 0.8  # the load that leaves nothing to spare
 SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources that use the same machine (contention.py)

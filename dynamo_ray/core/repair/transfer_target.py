@@ -4,7 +4,7 @@ Once all data has arrived, the receiver fsyncs it and durably records that it mu
 this record (a *grant*), the cleanup could delete the data before the receiver learns that it is the
 new owner. See the rule synced-transfer in docs/internals/invariants.md.
 
-The cleanup deletes a few keys per tick. This node may have their only copies, so it first sends
+The cleanup deletes some keys per tick. This node may have their only copies, so it first sends
 them to their owners as hints, unless the new owner has confirmed a transfer (release.py).
 """
 
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from itertools import compress, islice
+from itertools import compress, filterfalse
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Grant, Reply, ReplyTo
@@ -25,7 +25,8 @@ from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, Tran
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 
-KEYS_PER_TICK = 200
+KEYS_PER_TICK = 200  # that get hints
+DELETED_PER_TICK = 3000
 PARTITIONS_PER_TICK = 64
 SESSION_MS = 60_000
 ALREADY_OWNED = Refused(
@@ -153,13 +154,13 @@ class TransferTarget:
         self._replica.doubted -= {grant.partition}
         return [Reply(grant.to, TransferCommitted(), self._replica.queue.last, durable=True)]
 
-    def on_tick(self, now_ms: int) -> list[Effect]:
+    def on_tick(self, now_ms: int, retried_ms: int = 0) -> list[Effect]:
+        """Clean up some keys. Their puts are remembered from the wall time `retried_ms` on."""
         self._now_ms = now_ms
-        changes = Changes()
-        for found in islice(self._keys, KEYS_PER_TICK):
-            if found is None:
-                break
-            self._remove_copy(*found, changes)
+        changes, seen = Changes(), 0
+        while seen < KEYS_PER_TICK and (found := next(self._keys)) is not None:
+            self._remove_copies(*found, retried_ms, changes)
+            seen += len(found[1])
         return [self._replica.record(changes)] if changes else []
 
     @property
@@ -192,7 +193,7 @@ class TransferTarget:
             return False
         return not placement.is_requested(partition, me)
 
-    def _walk(self) -> Iterator[tuple[int, bytes] | None]:
+    def _walk(self) -> Iterator[tuple[int, list[bytes]] | None]:
         maps, owned, others = self._replica.maps, None, list[int]()
         while True:
             if owned is not self._replica.owned:
@@ -204,25 +205,27 @@ class TransferTarget:
                     yield from self._unneeded_copies(partition)
                 yield None
 
-    def _unneeded_copies(self, partition: int) -> Iterator[tuple[int, bytes]]:
+    def _unneeded_copies(self, partition: int) -> Iterator[tuple[int, list[bytes]]]:
         if self._may_remove(partition):
-            of, hints = self._replica.maps[partition], self._replica.hints
-            for key in [key for key in of if not hints.of(key)]:
-                if not self._may_remove(partition):
-                    return
-                yield partition, key
+            of, hinted = self._replica.maps[partition], self._replica.hints.of_key
+            keys = list(filterfalse(hinted.__contains__, of))
+            while keys and self._may_remove(partition):
+                count = DELETED_PER_TICK if self._was_given_away(partition) else KEYS_PER_TICK
+                yield partition, keys[:count]
+                del keys[:count]
 
-    def _remove_copy(self, partition: int, key: bytes, changes: Changes) -> None:
+    def _remove_copies(
+        self, partition: int, keys: list[bytes], retried_ms: int, changes: Changes
+    ) -> None:
         assert partition not in self._replica.unconfirmed, "this may be the only copy"
         assert partition not in self._replica.owned and partition not in self._granted
-        replica = self._replica
-        state = replica.maps[partition].get(key)
-        if state is None or replica.hints.of(key):
-            return
+        replica, states = self._replica, self._replica.maps[partition]
+        keys = [key for key in keys if key in states and key not in replica.hints.of_key]
         if self._was_given_away(partition):
-            replica.delete(partition, key, b"", changes)
+            replica.remove_block(partition, keys, retried_ms, changes)
         else:
-            self._keep_for_owners(partition, key, state, changes)
+            for key in keys:
+                self._keep_for_owners(partition, key, states[key], changes)
 
     def _was_given_away(self, partition: int) -> bool:
         if partition in self._offered:  # the confirmation does not cover data received since

@@ -280,10 +280,10 @@ class Replica:
         self.dots.forget(key)
         del self.maps[partition][key]
 
-    def remove_dead(
+    def remove_block(
         self, partition: int, keys: Sequence[bytes], retried_ms: int, changes: Changes
     ) -> None:
-        """Remove dead keys and their hints, and add that to `changes` for the log.
+        """Remove keys and their hints, and add that to `changes` for the log.
 
         The node remembers their puts from the wall time `retried_ms` on, to recognise retries.
         """
@@ -299,7 +299,6 @@ class Replica:
             x for x in states if x[WALL_AT:EXPIRY_AT] > since or not x.startswith(SIMPLE_HEAD)
         )
         self.puts.remember([one for state in recent for one in replaced(state, None)])
-        self.removed += len(keys)
 
     def on_not_delivered(self, owner: bytes) -> None:
         self.hints.settled(owner)

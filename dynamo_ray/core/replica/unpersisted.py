@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import compress, repeat
+from operator import is_
 
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.replica.hints import Hints
@@ -136,8 +138,8 @@ class Changes:
         if None not in before and None not in after:
             return sum(map(len, after)) - sum(map(len, before))  # type: ignore[arg-type]
         grown = sum(map(len, filter(None, after))) - sum(map(len, filter(None, before)))
-        grown += sum([len(key) for key, was in zip(keys, before, strict=True) if was is None])
-        grown -= sum([len(key) for key, now in zip(keys, after, strict=True) if now is None])
+        grown += sum(map(len, compress(keys, map(is_, before, repeat(None)))))
+        grown -= sum(map(len, compress(keys, map(is_, after, repeat(None)))))
         return grown
 
 

@@ -23,7 +23,7 @@ from typing import Any, Protocol, TypeVar
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.repair.pace import SpareCapacity, pause_after
-from dynamo_ray.core.replica.blocks import read_block
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
 from dynamo_ray.process import runtime
@@ -33,10 +33,8 @@ from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.errors import SnapshotFailedError, StorageError
 from dynamo_ray.storage.snapshot import SnapshotWriter
 
-# A slice of this size takes well under a millisecond to copy, and about as long to encode. Encoding
-# also delays the event loop, because it holds the GIL.
-SLICE_KEYS = 512
-SLICE_BYTES = 256 * 1024
+# Encoding a slice also delays the event loop, because it holds the GIL.
+SLICE_KEYS, SLICE_BYTES = BLOCK_KEYS, BLOCK_BYTES
 LOOP_TIMEOUT_S = 30.0
 RETRY_S, LONGEST_RETRY_S = 5.0, 600.0
 CANCELLED = (
@@ -213,7 +211,6 @@ class SnapshotTask:
     # ---- in the thread
 
     def _write(self, snapshot: SnapshotWriter) -> None:
-        self._resumed_at = runtime.monotonic()
         for partition in range(len(self._source.maps)):
             snapshot.write_columns(partition, self._slices(partition))
 
@@ -241,19 +238,21 @@ class SnapshotTask:
         if self._is_tight():
             return
         self._stopped.wait(pause_after(runtime.monotonic() - self._resumed_at, self.spare.share))
-        self._resumed_at = runtime.monotonic()
 
     def _on_loop(self, callback: Callable[[], T]) -> T:
         """Call `callback` on the event loop, which owns the data, and wait for its result."""
         seen: Future[T] = runtime.Answer()
         self._loop.call_soon_threadsafe(self._run_callback, callback, seen)
         try:
-            return seen.result(LOOP_TIMEOUT_S)
+            result = seen.result(LOOP_TIMEOUT_S)
         except TimeoutError as error:
             raise SnapshotFailedError(
                 "the snapshot was aborted because the event loop was blocked for half a minute;"
                 " check whether the node is overloaded, and take another snapshot"
             ) from error
+        # The wait for a busy loop is no work. A pause for it would let the log outgrow the data.
+        self._resumed_at = runtime.monotonic()
+        return result
 
     # ---- on the loop
 

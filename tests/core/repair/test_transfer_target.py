@@ -17,7 +17,7 @@ from dynamo_ray.core.messages.repair import (
     Offered,
     TransferCommitted,
 )
-from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS
+from dynamo_ray.core.repair.transfer_target import DELETED_PER_TICK, SESSION_MS
 from dynamo_ray.core.replica import forest
 from tests.core.histories import incarnation
 from tests.core.replica.test_merkle import from_scratch, root
@@ -289,7 +289,7 @@ def test_cleanup_of_unowned_partitions_does_not_delete_keys_of_an_owned_partitio
 
 
 def test_former_owner_deletes_a_bounded_number_of_transferred_keys_per_tick() -> None:
-    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
+    at = World(ALONE, {B: [keys(DELETED_PER_TICK + 10)]})
     at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
     assert len(at.held(B)) == 10
@@ -360,7 +360,7 @@ def test_cleanup_of_an_unowned_partition_keeps_keys_that_await_hinted_handoff() 
 
 
 def test_cleanup_after_a_transfer_keeps_a_key_that_is_now_needed_for_hinted_handoff() -> None:
-    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
+    at = World(ALONE, {B: [keys(DELETED_PER_TICK + 10)]})
     at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
     kept = max(at.held(B))

@@ -59,7 +59,7 @@ def test_rebuild_of_many_partitions_does_not_overflow_the_stack_if_all_peers_are
                 await cluster.kill_node(name)
             await until(lambda: not any(peer.connected for peer in server.peers.values()))
             server.node.replica.doubted = frozenset(range(2048))
-            server.rebuild.on_tick(frozenset(), 1e9)
+            server.perform(server.node.on_tick(10**12, 0, frozenset()))
             assert server.node.replica.in_doubt
 
     run(scenario())

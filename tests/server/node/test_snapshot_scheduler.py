@@ -224,7 +224,7 @@ def test_snapshot_that_is_cancelled_before_it_starts_reports_a_problem(tmp_path,
 def test_closing_waits_for_the_thread_of_a_cancelled_snapshot(tmp_path, monkeypatch):
     async def scenario() -> None:
         async with watched("ordinary", tmp_path, monkeypatch) as one:
-            monkeypatch.setattr(snapshots.SnapshotTask, "_pause", lambda task, size: rest(5))
+            monkeypatch.setattr(snapshots.SnapshotTask, "_pause", lambda task: rest(5))
             one.node.snapshot()
             await asyncio.sleep(1)
             for task in tuple(one.node._tasks):

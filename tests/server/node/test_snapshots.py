@@ -116,7 +116,7 @@ def test_snapshot_copies_a_bounded_number_of_bytes_per_step() -> None:
     assert looked_at == 4 and columns == Columns([1] * 4, keys[:4], [bytes(large)] * 4, [])
     del maps[1][keys[1]]
     columns, looked_at = copy_slice(replica, 1, keys)
-    assert looked_at == 4 and columns.keys == [keys[0], *keys[2:4]]
+    assert looked_at == 5 and columns.keys == [keys[0], *keys[2:5]]
     huge = {b"huge": bytes(8 * snapshots.SLICE_BYTES)}
     maps[0].update(huge)
     assert copy_slice(replica, 0, [b"huge"])[0].states == list(huge.values())
@@ -325,6 +325,8 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
     monkeypatch.setattr(SnapshotWriter, "abandon", abandon_slowly)
     if when == "resting":
         monkeypatch.setattr(snapshots, "pause_after", lambda took_s, share: 30.0)
+    else:
+        monkeypatch.setattr(snapshots.SnapshotTask, "_pause", lambda task: rest(0.05))
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
