@@ -3,7 +3,7 @@
     python -m benchmarks.recovery [--keys N] [--pairs N] [--exact]
 
 Three nodes with default settings run on Ray. A recovery ends when the cluster is healthy and the
-node has all its keys. The run fails if a key is missing or wrong afterwards.
+node has all its keys. The run fails if a sample of the values is wrong afterwards.
 """
 
 from __future__ import annotations

@@ -58,9 +58,9 @@ class Recoveries:
             self._check_values()
         shutil.rmtree(self._folder / "first")
         with self._started("second") as cluster:
-            with self._watch.timing("restore", ()):  # its nodes grow by their data
+            with self._watch.timing("restore", (), self._pids):
                 cluster.restore(backup)
-            self._wait(self._is_whole)
+                self._wait(self._is_whole)
             self._check_values()
             print(f"\nResident after the rebuild: {sizes}. After the restore: {self._sizes()}.")
 
@@ -100,18 +100,22 @@ class Recoveries:
         pid = _victim(self._wait(self._is_whole)).pid
         timing = self._timing("rebuild a lost disk", but=VICTIM)
         os.kill(pid, signal.SIGSTOP)
+        folder = next(x for x in (self._folder / "first").rglob(VICTIM) if x.is_dir())
         try:
-            shutil.rmtree(next(x for x in (self._folder / "first").rglob(VICTIM) if x.is_dir()))
+            shutil.rmtree(folder)
         finally:
             os.kill(pid, signal.SIGKILL)
-        self._wait(lambda status: _victim(status).pid not in (0, pid))
+        until((folder / "IDENTITY").exists, "Ray to start the node again", LIMIT_S)
         with timing:
             self._wait(partial(self._is_back, pid))
 
     def _timing(self, name: str, but: str = "") -> AbstractContextManager[None]:
-        """Wait for a healthy cluster, and return a timer that watches all nodes `but` one."""
+        """Wait for a healthy cluster, and return a timer. All nodes `but` one keep their size."""
+        return self._watch.timing(name, self._pids(but), self._pids)
+
+    def _pids(self, but: str = "") -> list[int]:
         nodes = self._wait(lambda status: status.healthy).nodes
-        return self._watch.timing(name, [node.pid for node in nodes if node.name != but])
+        return [node.pid for node in nodes if node.name != but]
 
     def _write(self, starts: range) -> None:
         for batch in batches(starts):

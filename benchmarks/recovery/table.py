@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -22,9 +22,14 @@ class Stopwatch:
         self._redis_s = redis_s
 
     @contextmanager
-    def timing(self, name: str, pids: Sequence[int]) -> Iterator[None]:
-        """Time a block, and find the most extra memory that this process or one of `pids` takes."""
-        before = {pid: resident_bytes(pid) for pid in (os.getpid(), *pids)}
+    def timing(
+        self, name: str, steady: Sequence[int], find_nodes: Callable[[], Sequence[int]]
+    ) -> Iterator[None]:
+        """Time a block, and find the most extra memory that this process or a node takes.
+
+        The nodes whose pids are not `steady` gain data, so their size afterwards is the baseline.
+        """
+        before = {pid: resident_bytes(pid) for pid in (os.getpid(), *steady)}
         for pid in before:
             Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
         if self.client is not None:
@@ -33,7 +38,8 @@ class Stopwatch:
         yield
         took_s = time.monotonic() - began
         pairs = self.client and self.client.end()
-        extra = max(_peak_bytes(pid) - size for pid, size in before.items())
+        sizes = {pid: resident_bytes(pid) for pid in find_nodes()} | before
+        extra = max(_peak_bytes(pid) - size for pid, size in sizes.items())
         print(row_of(name, took_s, self._redis_s, extra, pairs), flush=True)
 
 

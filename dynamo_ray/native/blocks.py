@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, cast
 
 from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.replica.blocks import Importer
 from dynamo_ray.core.replica.fingerprints import STEP_BYTES, STEP_KEYS, Fingerprints, Selection
+from dynamo_ray.core.replica.importer import Importer
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.unpersisted import Changes
 

@@ -71,12 +71,14 @@ class CompareLeaves:
     """A request for the leaves of a partition's hash tree, unless its root is `root`.
 
     `keys` is the sender's number of keys. `root` is b"" while the sender is still hashing.
+    `steps` is the number of hashing steps that the receiver may take before it answers.
     """
 
     KIND: ClassVar[int] = 84
     partition: int
     keys: int
     root: bytes
+    steps: int = 1
 
 
 @value

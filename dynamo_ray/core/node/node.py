@@ -441,8 +441,8 @@ class Node:
             effects += self.reaper.on_tick(now_ms)
             self.rounds.on_tick(now_ms, unreachable)
             doubted = self.replica.in_doubt - self.source.inheriting
-            effects += self.rebuild.on_tick(doubted, unreachable, now_ms)
-            effects += self._paced(self.sync.on_tick(now_ms, unreachable))
+            effects += self.rebuild.on_tick(doubted, unreachable, now_ms, self._is_quiet)
+            effects += self._paced(self.sync.advance(now_ms))
             effects += self.source.on_tick(now_ms, unreachable, self._is_quiet, self.spare.share)
             effects += self.target.on_tick(now_ms, self.reaper.retried_ms)
         else:
@@ -480,11 +480,11 @@ class Node:
         now_ms = self._now_ms
         self.limiter.on_tick(now_ms)
         effects = self._handoff.advance(now_ms, self.contact.interrupted)
-        return self._paced(effects + self.rebuild.sync.advance(now_ms) + self.sync.advance(now_ms))
+        return self._paced(effects + self.rebuild.advance(now_ms) + self.sync.advance(now_ms))
 
     def _paced(self, effects: list[Effect]) -> list[Effect]:
         """Return `effects`, with a Wake if some recovery waits for the rate limiter."""
-        delay_ms = self.sync.delay_ms or self.rebuild.sync.delay_ms or self._handoff.delay_ms
+        delay_ms = self.sync.delay_ms or self.rebuild.delay_ms or self._handoff.delay_ms
         if not delay_ms or self._now_ms <= self._resume_ms <= self._now_ms + delay_ms + 1:
             return effects
         self._resume_ms = self._now_ms + delay_ms

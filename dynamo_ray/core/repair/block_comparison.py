@@ -24,6 +24,7 @@ from dynamo_ray.core.repair.comparison import (
     Wait,
     require,
 )
+from dynamo_ray.core.repair.earlier_releases import MerkleComparison
 from dynamo_ray.core.replica.blocks import BLOCK_KEYS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,
@@ -34,7 +35,8 @@ from dynamo_ray.core.replica.fingerprints import (
 )
 
 LISTED_KEYS = 3800  # about so many fingerprints go into one message
-MAX_HASHING_STEPS = 2000  # a later comparison continues where this one gave up
+MAX_HASHING_TRIPS = 2000  # a later comparison continues where this one gave up
+TRIPS_PER_STEP = 32  # each trip hashes ever more, in case writes outrun the hashing
 
 
 class BlockComparison(Comparison):
@@ -55,6 +57,8 @@ class BlockComparison(Comparison):
         if Direction.PUSH in self.direction:
             for leaves in self._groups(differing, theirs.keys):
                 yield from self._push(leaves)
+        if self.full:  # it also takes overwrites, but fingerprints do not tell them from new keys
+            yield from MerkleComparison(**vars(self)).steps()
 
     def _groups(self, differing: list[int], keys: int) -> Iterator[bytes]:
         """Yield the flags of groups of leaves whose fingerprints fit into a message."""
@@ -69,10 +73,12 @@ class BlockComparison(Comparison):
     def _compare_roots(self) -> Steps[LeafDigests]:
         """Return the peer's digests. Both nodes hash some of their changed keys per round trip."""
         fingerprints, partition = self.replica.fingerprints, self.task.partition
-        for _ in range(MAX_HASHING_STEPS):
+        for trip in range(MAX_HASHING_TRIPS):
             yield Wait.LIMITER
-            root = fingerprints.digests(partition, 1) if fingerprints.refresh(partition) else b""
-            request = CompareLeaves(partition, len(self.replica.maps[partition]), root)
+            steps = 1 + trip // TRIPS_PER_STEP
+            is_hashed = any(fingerprints.refresh(partition) for _ in range(steps))
+            root = fingerprints.digests(partition, 1) if is_hashed else b""
+            request = CompareLeaves(partition, len(self.replica.maps[partition]), root, steps)
             reply = yield from self.ask(request, LeafDigests)
             if root and reply.digests is not None:
                 require(type(reply.digests) is bytes and type(reply.keys) is int)
@@ -92,6 +98,7 @@ class BlockComparison(Comparison):
             block = yield from self.ask_for_block(request)
             require(not block.keys or position_of(block.keys[-1]) > position_of(after))
             yield from self.receive(block.keys, block.states)
+            self.replica.fingerprints.refresh(partition)  # or many blocks are hashed at once
             if len(block.keys) < max(1, block.size):
                 return
             after = block.keys[-1]

@@ -61,7 +61,7 @@ def answer_fingerprints(
 def _leaf_digests(replica: Replica, message: CompareLeaves) -> LeafDigests:
     fingerprints, partition, digests = replica.fingerprints, message.partition, None
     keys = max(message.keys, len(replica.maps[partition]))
-    if fingerprints.refresh(partition) and message.root:
+    if any(fingerprints.refresh(partition) for _ in range(message.steps)) and message.root:
         is_same = fingerprints.digests(partition, 1) == message.root
         digests = b"" if is_same else fingerprints.digests(partition, width_for(keys))
     complete = partition in replica.owned and partition not in replica.doubted
@@ -72,7 +72,7 @@ def is_valid_fingerprint_request(message: FingerprintRequest, partitions: int) -
     if not _is_below(message.partition, partitions):
         return False
     if isinstance(message, CompareLeaves):
-        return type(message.keys) is int and type(message.root) is bytes
+        return type(message.keys) is type(message.steps) is int and type(message.root) is bytes
     if type(message.leaves) is not bytes or not 0 < len(message.leaves) <= MAX_WIDTH:
         return False
     if isinstance(message, ListFingerprints):

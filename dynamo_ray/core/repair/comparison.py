@@ -98,7 +98,7 @@ class Comparison(ABC):
     def receive(self, keys: Sequence[bytes], states: Sequence[bytes]) -> Steps[None]:
         """Merge a block from the peer into this node's data."""
         self.traffic.keys_received += len(keys)
-        self.traffic.spend(sum(map(len, states)))
+        self.traffic.spend(sum(map(len, keys)) + sum(map(len, states)))
         partitions = [self.task.partition] * len(keys)
         yield from self._store(self.replica.node, Merge(keys, partitions, states))
 

@@ -143,13 +143,13 @@ class Reaper:
         while left:
             batch = self._batch_for(partition, False)
             room = self._max_bytes - batch.size
-            some = left[: max(1, min(most - len(batch.keys), room // max(map(len, left))))]
+            some = left[: max(1, most - len(batch.keys))]
             block = read_block(self._replica.maps, [partition] * len(some), some, room)
             del left[: block.consumed]
             batch.keys += block.keys
             batch.partitions += block.partitions
             batch.digests += self._replica.forest.hasher.digests(block.states)
-            batch.size += block.size + sum(map(len, block.keys))
+            batch.size += block.size
             if len(batch.keys) >= most or batch.size >= self._max_bytes:
                 self._ready.append(self._filling.pop(False))
 

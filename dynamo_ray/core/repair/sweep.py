@@ -35,7 +35,7 @@ class Sweeper:
         self._dead: Iterator[int] | None = None  # the running scans, which yield their costs
         self._clocks: Iterator[int] | None = None
         self._began_ms = self._clocks_began_ms = -(1 << 62)
-        self._is_waking = False
+        self._wake_ms: int | None = None
         self._effects: list[Effect] = []
         self._useful = 0  # the part of this step's cost that went into garbage
         self.kept_for_backups = 0
@@ -53,17 +53,21 @@ class Sweeper:
         return effects + self._take_effects()
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        was_waking, self._is_waking = self._is_waking, False
-        return self._step(now_ms) if was_waking and self._replica.dots.begun else []
+        # Other parts of the node wake it too, and each step would start another chain of timers.
+        if self._wake_ms is None or now_ms < self._wake_ms:
+            return []
+        self._wake_ms = None
+        return self._step(now_ms) if self._replica.dots.begun else []
 
     def _step(self, now_ms: int) -> list[Effect]:
         # A loop that is busy with large batches of writes gives this scan few turns.
         haste = min(MAX_HASTE, 1 + int((now_ms - self._began_ms) / 2000 / SCAN_S))
         self._useful = 0
         self._dead = _advance(self._dead, STEP_COST * haste)
-        if self._dead is not None and 3 * self._useful > STEP_COST * haste and not self._is_waking:
-            self._is_waking = True
-            self._effects.append(Wake(1))
+        if self._dead is not None and 3 * self._useful > STEP_COST * haste:
+            if self._wake_ms is None or now_ms > self._wake_ms:
+                self._wake_ms = now_ms + 1
+                self._effects.append(Wake(2))  # a timer may fire a millisecond early
         return self._take_effects()
 
     def _take_effects(self) -> list[Effect]:

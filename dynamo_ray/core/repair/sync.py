@@ -67,11 +67,6 @@ class AntiEntropy:
         may_send = self._limiter.allows(self._schedule.is_urgent)
         return self._limiter.delay_ms if is_free and not may_send else 0
 
-    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        if self.current is not None and self.current.task.node in unreachable:
-            self.abort()  # or the other peers would wait for a time-out
-        return self.advance(now_ms)
-
     def stop(self) -> None:
         """Forget the current comparison. A late reply to its request is ignored."""
         self.current = self._steps = self._request = None

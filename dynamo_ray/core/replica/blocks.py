@@ -6,14 +6,8 @@ the C extension, native/table/export.c and native/node/import.c do the work for 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
-
-from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.versions.version import is_canonical
-
-if TYPE_CHECKING:
-    from dynamo_ray.core.replica.unpersisted import Changes
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 # Reading, sending or merging such a block takes about a millisecond.
 BLOCK_KEYS = 1000
@@ -26,19 +20,8 @@ class Block(NamedTuple):
     keys: list[bytes]
     partitions: list[int]
     states: list[bytes]
-    size: int  # of the states, in bytes
+    size: int  # of the keys and states, in bytes
     consumed: int  # how many of the requested keys it covers, including absent ones
-
-
-class Importer:
-    """The parts of `Replica.on_merge` that the C extension can take over."""
-
-    def are_canonical(self, states: Sequence[bytes]) -> bool:
-        return all(map(is_canonical, states))
-
-    def merge(self, block: Merge, changes: Changes) -> Iterator[int]:
-        """Merge some rows into the node's data and `changes`, and yield the others in between."""
-        return iter(range(len(block.keys)))
 
 
 def read_block(
@@ -48,7 +31,7 @@ def read_block(
     max_bytes: int = BLOCK_BYTES,
     logged: dict[bytes, bytes | None] | None = None,
 ) -> Block:
-    """Read the leading `keys` whose states fit into `max_bytes`. The first one always fits.
+    """Read the leading `keys` that fit into `max_bytes`. The first one always fits.
 
     Absent keys are left out. The states in `logged` replace newer ones (rule persist-first).
     """
@@ -62,12 +45,12 @@ def read_block(
         if state is not None and logged:
             state = logged.get(key, state)
         if state is not None:
-            if block.keys and size + len(state) > max_bytes:
+            if block.keys and size + len(key) + len(state) > max_bytes:
                 break
             block.keys.append(key)
             block.partitions.append(partition)
             block.states.append(state)
-            size += len(state)
+            size += len(key) + len(state)
         consumed += 1
     return block._replace(size=size, consumed=consumed)
 

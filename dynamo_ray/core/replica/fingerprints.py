@@ -29,6 +29,7 @@ from dynamo_ray.core.versions.version import (
     VERSION,
     Kind,
     is_canonical,
+    value_hash,
     version_offsets,
 )
 
@@ -36,7 +37,7 @@ FINGERPRINT = struct.Struct(">Q")
 KEYS_PER_LEAF = 16
 MAX_WIDTH = 4096
 STEP_KEYS = 1000
-STEP_BYTES = 4 * 1024 * 1024
+STEP_BYTES = 2 * 1024 * 1024
 IDLE_MS = 30_000
 
 
@@ -56,12 +57,11 @@ def fingerprint(key: bytes, state: bytes) -> int:
         offsets = version_offsets(state)
         parts = [state[: offsets[0]]]
         for start, end in pairwise(offsets):
-            fields, checksum = bytearray(state[start : start + LENGTH_IN_VERSION]), 0
-            if fields[EXPIRY] == NEVER:
-                checksum = crc32(memoryview(state)[start + VERSION.size : end])
-            elif fields[KIND_IN_VERSION] == Kind.PURGED:
-                fields[KIND_IN_VERSION] = Kind.VALUE
-            parts += bytes(fields), checksum.to_bytes(4, "big")
+            fields = bytearray(state[start : start + LENGTH_IN_VERSION])
+            payload = state[start + VERSION.size : end]
+            if fields[KIND_IN_VERSION] == Kind.VALUE and fields[EXPIRY] != NEVER:
+                fields[KIND_IN_VERSION], payload = Kind.PURGED, value_hash(payload)
+            parts += bytes(fields), crc32(payload).to_bytes(4, "big")
     hashed = blake2b(b"".join(parts) + key, digest_size=HASH_BYTES).digest()
     # The C code uses 0 and 1 for places without a fingerprint.
     return max(2, position_of(key)[0] << 48 | int.from_bytes(hashed[:6], "big"))

@@ -25,12 +25,12 @@ from dynamo_ray.core.messages.messages import (
     Minted,
     Refused,
 )
-from dynamo_ray.core.replica.blocks import Importer
 from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.fingerprints import Fingerprints
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
+from dynamo_ray.core.replica.importer import Importer
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts

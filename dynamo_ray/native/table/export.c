@@ -58,11 +58,12 @@ PyObject *table_read_block(PyObject *Py_UNUSED(unused), PyObject *args) {
             ok = succeeded(state);
             continue;
         }
-        if (PyList_GET_SIZE(out[0]) && size + PyBytes_GET_SIZE(state) > max_bytes) {
+        Py_ssize_t grown = size + PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(state);
+        if (PyList_GET_SIZE(out[0]) && grown > max_bytes) {
             Py_DECREF(state);
             break;
         }
-        size += PyBytes_GET_SIZE(state);
+        size = grown;
         ok = append_new(out[2], state) && PyList_Append(out[0], key) == 0 &&
              PyList_Append(out[1], PyList_GET_ITEM(partitions, row)) == 0;
     }

@@ -29,13 +29,15 @@ static void write_input(Buffer *out, const Block *block) {
     } else {
         append_bytes(out, (Slice){state.head, (size_t)(state.versions - state.head)});
         FOR_EACH_VERSION(version, &state) {
-            uint8_t fields[VERSION_SIZE];
-            uint32_t checksum = 0;
+            uint8_t fields[VERSION_SIZE], hash[16];
+            Slice payload = version.payload;
             memcpy(fields, version.fields, VERSION_SIZE);
-            if (read_u64(fields + EXPIRY_IN_VERSION) == 0)
-                checksum = crc32_update(0, version.payload.ptr, version.payload.size);
-            else if (fields[KIND_IN_VERSION] == PURGED) fields[KIND_IN_VERSION] = VALUE;
-            write_u32(fields + LENGTH_IN_VERSION, checksum);
+            if (fields[KIND_IN_VERSION] == VALUE && read_u64(fields + EXPIRY_IN_VERSION)) {
+                blake2b_16(hash, NULL, &payload, 1);
+                payload = (Slice){hash, sizeof hash};
+                fields[KIND_IN_VERSION] = PURGED;
+            }
+            write_u32(fields + LENGTH_IN_VERSION, crc32_update(0, payload.ptr, payload.size));
             append_bytes(out, (Slice){fields, VERSION_SIZE});
         }
     }

@@ -1,3 +1,5 @@
+"""Fixtures for the tests of repair and transfers."""
+
 from __future__ import annotations
 
 import pytest

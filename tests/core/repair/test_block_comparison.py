@@ -48,6 +48,7 @@ def run_comparison(world):
     rounds, failed = world.nodes[A].rounds, world.nodes[A].rounds.failed
     rounds.on_demand([0], frozenset())
     for _ in range(1000):
+        world.nodes[B].replica.forest.on_tick()
         world.tick(A)
         if not rounds.is_urgent:
             return rounds.failed == failed
@@ -98,20 +99,26 @@ def test_fingerprint_covers_the_value_but_not_its_purge():
     one = version(dot("a", 1), b"one")
     assert of(b"k", state(one)) != of(b"k", state(one._replace(payload=b"two")))
     expiring = state(one._replace(expiry_ms=5))
+    assert of(b"k", expiring) != of(b"k", expiring[:-1] + b"x")
     assert of(b"k", expiring) == of(b"k", hide_expired(expiring, 9)) != of(b"k", state(one))
 
 
 @either_way
 def test_blocks_are_bounded_and_carry_each_key_once(receiver):
     large = state(version(dot("a", 1), bytes(BLOCK_BYTES // 2)))
-    offered = keys(2 * BLOCK_KEYS) | dict.fromkeys(keys(5, "large"), large)
+    offered = (
+        keys(2 * BLOCK_KEYS) | dict.fromkeys(keys(5, "large"), large) | keys(900, "long" * 250)
+    )
     world, blocks = towards(receiver, {}, offered), []
     world.on_sent = blocks.append
     world.altered = lambda reply: blocks.append(reply) or reply
     assert run_comparison(world) and world.held(receiver) == offered
     assert moved(world) == len(offered)
     for block in (one for one in blocks if isinstance(one, Copied | Merge)):
-        assert len(block.keys) <= BLOCK_KEYS and sum(map(len, block.states)) <= BLOCK_BYTES
+        assert (
+            len(block.keys) <= BLOCK_KEYS
+            and sum(map(len, block.keys + block.states)) <= BLOCK_BYTES
+        )
 
 
 @either_way
@@ -234,6 +241,35 @@ def test_full_node_gives_keys_and_takes_tombstones_but_is_offered_only_one_block
     assert world.held(receiver) == {b"own": OLD} | deleted
     assert b"own" in world.held(A) and b"own" in world.held(B)
     assert moved(world) <= BLOCK_KEYS + 21
+
+
+@either_way
+def test_full_node_takes_overwrites_that_free_memory(receiver):
+    held = dict.fromkeys(keys(50), state(version(dot("a", 1), bytes(500))))
+    world = towards(receiver, held, dict.fromkeys(held, NEW) | keys(5, "new"))
+    world.nodes[receiver].admission.memory.on_sample(2_000_000, 0, 1_000_000)
+    assert not run_comparison(world) and world.held(receiver) == dict.fromkeys(held, NEW)
+
+
+@pytest.mark.parametrize("busy", [A, B])
+def test_comparison_ends_although_writes_outrun_one_hashing_step(busy, monkeypatch):
+    monkeypatch.setattr(fingerprints, "STEP_KEYS", 2)
+    world = pair(keys(9), keys(9))
+    changed = world.nodes[busy].replica.fingerprints.on_changed
+    world.on_sent = lambda message: changed([0] * 9, [*keys(9)])
+    assert run_comparison(world)
+
+
+def test_comparison_that_saw_a_change_does_not_count_after_its_rollback():
+    world = pair({}, {})
+    world.stalled = {A, B}
+    for node in A, B:
+        world.merge(node, b"k", OLD)
+    world.nodes[A].rounds.on_demand([0], frozenset())
+    world.tick(A)
+    world.fail_append(A)
+    world.advance(B)
+    assert not world.held(A) and world.nodes[A].rounds.failed == 1
 
 
 def test_comparison_with_a_doubted_copy_repairs_but_does_not_count():

@@ -342,6 +342,7 @@ def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_reque
 
 
 def test_scan_continues_between_ticks_only_while_it_finds_garbage() -> None:
+    times_ms = iter(range(2, 10**6, 2))
     value = version(dot("a", 1), b"v")._replace(expiry_ms=5_000)
     at = node(B, **{f"k{i}": state(value) for i in range(10_000)})
     assert tick(at, 0, 5_000) == []
@@ -349,7 +350,7 @@ def test_scan_continues_between_ticks_only_while_it_finds_garbage() -> None:
     out = tick(at, 0, 5_000 + DROP_MS)
     while any(isinstance(effect, Wake) for effect in out):
         assert sum(len(one.keys) for one in out if isinstance(one, Persist)) <= 1000
-        out = at.on_wake(0)
+        out = at.on_wake(next(times_ms))
     assert at.replica.maps[0] == {}
 
 
@@ -417,3 +418,20 @@ def test_second_confirmation_does_not_wait_behind_a_long_queue_of_first_ones(mon
     answered(at, first)
     answered(at, questions(tick(at, 1, LATE)))
     assert questions(tick(at, 1 + MESSAGE_MS, LATE))[B].keys == first[B].keys
+
+
+@pytest.mark.parametrize("obstacle", ["", "doubted", "hint"])
+def test_owner_confirms_a_block_only_for_whole_partitions_and_delivered_keys(obstacle) -> None:
+    at = node(B, k=TOMBSTONE)
+    at.replica.doubted = frozenset({0} if obstacle == "doubted" else ())
+    if obstacle == "hint":
+        at.replica.hints.add(C, b"k", 0, len(TOMBSTONE))
+    [reply] = at.on_request("to", Confirm([b"k"], [0], [digest(TOMBSTONE)], [None]), 0, 0, 0)
+    assert reply.message.same == [not obstacle]
+
+
+def test_wakes_for_other_work_do_not_multiply_the_timers_of_a_scan(monkeypatch) -> None:
+    monkeypatch.setattr(sweep, "STEP_COST", 1)
+    at = node(**{str(number): TOMBSTONE for number in range(10 * sweep.DICT_SLICE)})
+    tick(at, 0, LATE)
+    assert [len(at.sweeper.on_wake(now_ms)) for now_ms in (0, 0, 2, 2, 2)] == [0, 0, 1, 0, 0]

@@ -9,7 +9,7 @@ import pytest
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.repair import compare
-from dynamo_ray.core.repair.rebuild import PAUSE_MS
+from dynamo_ray.core.repair.rebuild import MAX_PARALLEL, PAUSE_MS
 from dynamo_ray.core.replica import pages
 from tests.core.histories import incarnation
 from tests.core.transfers import MEMBERS, A, B, C, D, World, keys, value_of
@@ -61,7 +61,7 @@ def test_rebuild_receives_only_the_keys_that_it_lacks():
     ring = Ring(1, 3, MEMBERS, (A, B, C))
     world = World(ring, {A: [keys(90)], B: [keys(100)], C: [keys(100)]}, 2)
     world.nodes[A].replica.doubted = frozenset({0})
-    assert is_rebuilt(world) and world.nodes[A].rebuild.sync.traffic.keys_received == 10
+    assert is_rebuilt(world) and world.nodes[A].rebuild.traffic.keys_received == 10
 
 
 def test_rebuild_takes_nothing_from_an_owner_with_another_epoch(rebuilding):
@@ -127,6 +127,7 @@ def test_failing_partitions_do_not_starve_the_others(rebuilding):
     world = rebuilding({B: {}}, partitions=30)
     world.altered = lambda reply: reply if world.sent[-1][1].partition == 29 else None
     for _ in range(40):
+        world.nodes[A].on_inline_served()
         world.tick(A)
     assert world.nodes[A].replica.doubted == frozenset(range(29))
 
@@ -143,15 +144,32 @@ def test_incomplete_partition_is_not_rebuilt_by_a_node_that_does_not_own_it(rebu
 def test_rebuild_takes_the_share_of_the_time_that_clients_leave(rebuilding, share):
     world = rebuilding({B: keys(200)})
     world.nodes[A].spare.share = share
+    world.nodes[A].on_inline_served()
     times = []
 
     def take_10_ms(message):
         world.now_ms += 10
+        world.nodes[A].on_inline_served()
         times.append(world.now_ms)
 
     world.on_sent = take_10_ms
     assert is_rebuilt(world, 15)
     assert 10 * len(times) / (times[-1] - times[0]) == pytest.approx(share, rel=0.1)
+
+
+@pytest.mark.parametrize(("has_clients", "parallel"), [(False, MAX_PARALLEL), (True, 1)])
+def test_rebuild_reads_several_partitions_at_once_only_without_clients(
+    rebuilding, has_clients, parallel
+):
+    world = rebuilding({B: keys(1), C: keys(1)}, partitions=20)
+    world.stalled = {A}
+    for _ in range(3):
+        if has_clients:
+            world.nodes[A].on_inline_served()
+        world.tick(A)
+    assert sum(map(len, world.nodes[A].replica.maps)) == parallel and C not in asked(world)
+    world.advance(A)
+    assert is_rebuilt(world)
 
 
 @pytest.mark.parametrize("came_from_a_client", [False, True])
@@ -202,10 +220,10 @@ def test_late_result_of_an_earlier_attempt_does_not_count_for_a_restarted_rebuil
 def test_rebuild_goes_on_if_owners_change_while_a_finished_partition_is_recorded(rebuilding):
     world = rebuilding({B: keys(1)}, partitions=2)
     world.slow = {A}
-    world.altered = lambda reply: None if world.sent[-1][1].partition else reply
+    world.on_sent = lambda one: setattr(world, "lost", (type(one),) * one.partition)
     assert not is_rebuilt(world)
     reorder_owners(world)
-    world.stalled, world.altered = {B}, lambda reply: reply
+    world.stalled, world.lost, world.on_sent = {B}, (), lambda one: None
     world.merge(B, b"k", value_of(0))
     world.tick(A)
     world.advance(A)

@@ -108,7 +108,7 @@ def test_snapshot_contains_the_hints_of_its_keys(tmp_path: Path) -> None:
 
 def test_snapshot_copies_a_bounded_number_of_bytes_per_step() -> None:
     settings = Settings(partitions=2)
-    large = snapshots.SLICE_BYTES // 4
+    large = snapshots.SLICE_BYTES // 4 - 2
     maps: list[dict[bytes, bytes]] = [{}, {b"%d" % i: bytes(large) for i in range(64)}]
     replica = Replica(bytes(8), settings, maps, frozenset())
     keys = list(maps[1])

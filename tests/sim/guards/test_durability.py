@@ -205,9 +205,9 @@ def doubting_owner_counts(patch: Patch) -> None:
 
 
 def doubting_owner_ends_doubt(patch: Patch) -> None:
-    def on_end(self: rebuild.Rebuild, *outcome) -> None:
-        self.sync.current.is_peer_complete = True
-        original(self, *outcome)
+    def on_end(self: rebuild.Rebuild, task, *outcome) -> None:
+        self._running[task.partition].is_peer_complete = True
+        original(self, task, *outcome)
 
     original = rebuild.Rebuild.on_end
     patch.setattr(rebuild.Rebuild, "on_end", on_end)

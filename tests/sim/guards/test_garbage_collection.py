@@ -15,10 +15,10 @@ from dynamo_ray.core.messages.repair import (
     Reap,
 )
 from dynamo_ray.core.node import node
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.repair import (
     forget,
     reap,
-    sync,
 )
 from dynamo_ray.core.repair.comparison import Comparison
 from dynamo_ray.core.replica import replica
@@ -219,17 +219,17 @@ def fetched_states_merged_late(patch: Patch) -> None:
             kept.setdefault(id(self.traffic), []).append((self.began_ms, late))
         return original_receive(self, keys, states)
 
-    def on_tick(self: sync.AntiEntropy, now_ms: int, unreachable) -> list[object]:
-        effects: list[object] = list(original_on_tick(self, now_ms, unreachable))
-        for at_ms, late in kept.get(id(self.traffic), []):
-            if at_ms + 1_500 <= now_ms and late.keys[0] not in self._replica.maps[0]:
-                effects.append(Send(self._replica.node, late))
+    def on_tick(self: Node, now_ms: int, *more) -> list[object]:
+        effects: list[object] = list(original_on_tick(self, now_ms, *more))
+        for at_ms, late in kept.get(id(self.sync.traffic), []):
+            if at_ms + 1_500 <= now_ms and late.keys[0] not in self.replica.maps[0]:
+                effects += self._perform([Send(self.replica.node, late)])
         return effects
 
     kept: dict[int, list[tuple[int, Merge]]] = {}
-    original_receive, original_on_tick = Comparison.receive, sync.AntiEntropy.on_tick
+    original_receive, original_on_tick = Comparison.receive, Node.on_tick
     patch.setattr(Comparison, "receive", receive)
-    patch.setattr(sync.AntiEntropy, "on_tick", on_tick)
+    patch.setattr(Node, "on_tick", on_tick)
 
 
 GUARDS = (
