@@ -35,6 +35,13 @@ PyObject *table_read_block(PyObject *unused, PyObject *args);
 /* The validation of a block, for blocks.py. */
 PyObject *are_canonical(PyObject *module, PyObject *states);
 
+/* The functions on whole columns, for columns.py. */
+PyObject *column_shapes(PyObject *module, PyObject *args);
+PyObject *column_values(PyObject *module, PyObject *args);
+PyObject *column_writers(PyObject *module, PyObject *args);
+PyObject *column_overwriting(PyObject *module, PyObject *args);
+PyObject *column_partitions(PyObject *module, PyObject *args);
+
 /* Log writing and recovery for storage/log.py and storage/recovery.py. */
 PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);

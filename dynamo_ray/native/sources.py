@@ -19,6 +19,7 @@ from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
 from dynamo_ray.core.versions import (
     clock,
+    columns,
     context,
     deltas,
     duplicate_puts,
@@ -45,6 +46,7 @@ def formats_header() -> str:
         **_kinds(messages, "ClientPut ClientGet PutDone GetDone"),
         **_kinds(exact, "FetchExact FetchedExact ClientExact ExactDone Operate"),
         **version.Kind.__members__,
+        **{f"SHAPE_{shape.name}": shape for shape in columns.Shape},
         **fast_path.Serving.__members__,
         **{f"EXACT_{kind.name}": kind for kind in exact.Kind},
         **{f"OUTCOME_{outcome.name}": outcome for outcome in exact.Outcome},

@@ -1,29 +1,14 @@
 /* Starts a client's request: groups its keys by route, in order of first appearance. */
 #include "coordinator/coordinator.h"
 
-/* Map a key's MD5 digest to its partition: floor(digest / 2^128 * number of partitions). */
-static uint32_t partition_of(const Coordinator *coord, const uint8_t digest[16]) {
-    uint64_t carry = 0;
-    for (int i = 12; i >= 0; i -= 4)
-        carry = (read_u32(digest + i) * (uint64_t)coord->partitions + carry) >> 32;
-    return (uint32_t)carry;
-}
-
 static void find_partitions(const Coordinator *coord, Row *rows, size_t count) {
-    uint8_t digests[MD5_LANES][16];
-    const uint8_t *pos[MD5_LANES];
-    size_t size[MD5_LANES];
-    for (size_t first = 0, n; first < count; first += n) {
-        bool all_short = count - first >= MD5_LANES;
-        for (size_t i = 0; all_short && i < MD5_LANES; i++) {
-            pos[i] = rows[first + i].key.ptr;
-            size[i] = rows[first + i].key.size;
-            all_short = size[i] <= MD5_SHORT;
-        }
-        n = all_short ? MD5_LANES : 1;
-        if (all_short) md5_16_x8(digests, pos, size);
-        else md5_16(digests[0], rows[first].key.ptr, rows[first].key.size);
-        for (size_t i = 0; i < n; i++) rows[first + i].partition = partition_of(coord, digests[i]);
+    for (size_t first = 0; first < count; first += MD5_LANES) {
+        Slice keys[MD5_LANES];
+        uint32_t found[MD5_LANES];
+        size_t size = Py_MIN((size_t)MD5_LANES, count - first);
+        for (size_t i = 0; i < size; i++) keys[i] = rows[first + i].key;
+        partitions_of(found, keys, size, coord->partitions);
+        for (size_t i = 0; i < size; i++) rows[first + i].partition = found[i];
     }
 }
 

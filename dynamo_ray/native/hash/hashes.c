@@ -297,3 +297,23 @@ void md5_16_x8(uint8_t out[MD5_LANES][16], const uint8_t *const pos[MD5_LANES],
     for (int lane = 0; lane < MD5_LANES; lane++) md5_16(out[lane], pos[lane], size[lane]);
 }
 #endif
+
+void partitions_of(uint32_t *out, const Slice *keys, size_t count, uint64_t partitions) {
+    uint8_t digests[MD5_LANES][16];
+    const uint8_t *pos[MD5_LANES];
+    size_t size[MD5_LANES];
+    bool all_short = count == MD5_LANES;
+    for (size_t i = 0; all_short && i < MD5_LANES; i++) {
+        pos[i] = keys[i].ptr;
+        size[i] = keys[i].size;
+        all_short = size[i] <= MD5_SHORT;
+    }
+    if (all_short) md5_16_x8(digests, pos, size);
+    for (size_t i = 0; i < count; i++) {
+        if (!all_short) md5_16(digests[i], keys[i].ptr, keys[i].size);
+        uint64_t carry = 0;
+        for (int at = 12; at >= 0; at -= 4)
+            carry = (read_u32(digests[i] + at) * partitions + carry) >> 32;
+        out[i] = (uint32_t)carry;
+    }
+}

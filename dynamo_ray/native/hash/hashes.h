@@ -40,3 +40,6 @@ void md5_16(uint8_t out[16], const uint8_t *pos, size_t size);
 enum { MD5_LANES = 8, MD5_SHORT = 55 };
 void md5_16_x8(uint8_t out[MD5_LANES][16], const uint8_t *const pos[MD5_LANES],
                const size_t size[MD5_LANES]);
+
+/* Find the partitions of up to MD5_LANES keys: floor(MD5 digest / 2^128 * `partitions`). */
+void partitions_of(uint32_t *out, const Slice *keys, size_t count, uint64_t partitions);

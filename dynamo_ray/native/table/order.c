@@ -8,6 +8,9 @@ enum { HEAD_SIZE = 8, REST_MAX = HEAD_SIZE + 1, PREFETCH = 12 };
  * MERGE_COST times as much as sorting it in a full rebuild. */
 enum { RADIX_MIN = 500, RUN_FILL = RUN_CAP / 8 * 7, MERGE_COST = 4 };
 
+/* The most keys that one step sorts at once, which takes a few milliseconds. */
+enum { SORT_MAX = 48 * 1024 };
+
 typedef struct {
     uint64_t head;      /* the next bytes of the key, padded with zeros */
     uint32_t rest, idx; /* remaining key length, capped at REST_MAX; index of the block */
@@ -213,14 +216,16 @@ size_t order_memory(const Table *table) {
 }
 
 /* Add new keys to the sorted index, spending about the time needed to sort `limit` keys (UINT32_MAX
- * for no limit). If the index is missing or many keys are new, rebuild it completely. Returns false
- * with an exception set if out of memory. */
+ * for no limit). If the index is missing or many keys are new, rebuild it: from all keys if there
+ * is no limit, and otherwise from up to SORT_MAX. Returns false with an exception set if out of
+ * memory. */
 static bool order_update(Table *table, uint32_t limit) {
     uint32_t left = table->used - table->sorted_end, count = 0;
     if (left == 0 || limit == 0) return true;
-    if (left > table->count / MERGE_COST) {
+    uint32_t most = Py_MAX(limit, (uint32_t)SORT_MAX);
+    if (left > table->count / MERGE_COST && table->sorted_end < most - most / MERGE_COST) {
         order_clear(table);
-        left = table->used;
+        left = Py_MIN(table->used, most);
     } else if (left > limit / MERGE_COST) {
         left = limit / MERGE_COST + 1;
     }
@@ -316,6 +321,8 @@ static bool collect(Cursor *heap, size_t count, Slice prefix, Py_ssize_t limit, 
                     PyObject *states) {
     for (size_t off = count / 2; off-- > 0;) sift_down(heap, count, off);
     while (count && PyList_GET_SIZE(keys) < limit) {
+        if (heap->off + PREFETCH < heap->end)
+            __builtin_prefetch(heap->table->blocks[heap->order[heap->off + PREFETCH]]);
         const Block *block = heap->table->blocks[heap->order[heap->off]];
         if (!append_new(keys, key_object(block)) ||
             (states != NULL && !append_new(states, state_object(block))))
