@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-from dynamo_ray.core.messages.messages import Merge
+from dynamo_ray.core.messages.messages import Fetch, Merge
 from dynamo_ray.core.values import value
 
 
@@ -126,6 +126,20 @@ class MergeBlock(Merge):
     """A merge that belongs to a recovery, and so does not count as a client's request."""
 
     KIND: ClassVar[int] = 89
+
+
+@value
+class RestoreFetch(Fetch):
+    """A fetch that belongs to a restore, and so gives way to clients (Level.BLOCKS)."""
+
+    KIND: ClassVar[int] = 108
+
+
+@value
+class RestoreMerge(Merge):
+    """A durable merge that belongs to a restore, and so gives way to clients (Level.BLOCKS)."""
+
+    KIND: ClassVar[int] = 109
 
 
 @value

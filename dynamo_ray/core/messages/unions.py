@@ -55,6 +55,8 @@ from dynamo_ray.core.messages.repair import (
     Offer,
     Offered,
     Reap,
+    RestoreFetch,
+    RestoreMerge,
     Scan,
     Scanned,
     SubtreeDigests,
@@ -74,7 +76,8 @@ FingerprintRequest = CompareLeaves | ListFingerprints | FetchBlock
 RepairRequest = FingerprintRequest | ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
 CoordinatorRequest = DataRequest | Operate | FetchExact
 """The requests that a coordinator sends to the owners of a client's keys."""
-NodeRequest = DataRequest | ExactRequest | RepairRequest | MergeBlock | Copy | Scan | Range
+BlockRequest = MergeBlock | RestoreFetch | RestoreMerge
+NodeRequest = DataRequest | ExactRequest | RepairRequest | BlockRequest | Copy | Scan | Range
 
 AcceptorReply = Accepted | Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
 ExactReply = AcceptorReply | ExactDone | FetchedExact | RegistersTransferred | Notices

@@ -59,6 +59,7 @@ from dynamo_ray.core.messages.repair import (
     MergeBlock,
     Offer,
     Reap,
+    RestoreFetch,
     Scan,
 )
 from dynamo_ray.core.messages.unions import (
@@ -241,7 +242,7 @@ class Node:
             if not _is_valid_block(message, len(self.replica.maps)):
                 return [SendReply(to, CORRUPT)]
         elif epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact | Operate):
-            self._is_quiet = False
+            self._is_quiet &= isinstance(message, RestoreFetch)
         elif isinstance(message, RecoverRegisters) and not self.is_view_saved:
             # After a power loss, this node could forget that the sender has replaced another node,
             # and help both to recover the same votes (rule one-vote-history).

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable
 
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES
 from dynamo_ray.core.versions.pruning import writers_in
-from dynamo_ray.core.versions.version import KIND_AT, SIMPLE_HEAD, SIMPLE_WRITER, Kind, decode
 
 UNKNOWN, NO_BACKUP = 0, 1  # values of `last_ms`
 ROUNDING_MS = 60_000  # so that the record does not change with each page of a backup
@@ -33,14 +32,8 @@ class BackedUp:
         self._highest = {node: one for node, one in known.items() if node not in removed}
         self._removed = removed
 
-    def on_page(self, states: Iterable[bytes], wall_ms: int) -> None:
-        """Record that `states` are being sent to a backup."""
-        writers = []
-        for state in states:
-            if not state.startswith(SIMPLE_HEAD):
-                writers += [x.dot.writer for x in decode(state).versions if x.kind == Kind.VALUE]
-            elif state[KIND_AT] == Kind.VALUE:
-                writers.append(state[SIMPLE_WRITER])
+    def on_page(self, writers: Iterable[bytes], wall_ms: int) -> None:
+        """Record that values of these writer ids are being sent to a backup."""
         # Writers of other clusters stay out of the record, and so always count as backed up.
         self.add((one for one in writers if one[:NODE_BYTES] in self._highest), wall_ms)
 

@@ -11,7 +11,7 @@ buckets in given branches. `Enumerate` returns the keys in given buckets, with t
 
 from __future__ import annotations
 
-from heapq import heapify, heappop
+from collections.abc import Iterator
 from itertools import islice
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
@@ -28,15 +28,15 @@ from dynamo_ray.core.messages.repair import (
     SubtreeDigests,
 )
 from dynamo_ray.core.messages.unions import ComparisonRequest, FingerprintRequest
-from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH, Selection, width_for
-from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, root_of
+from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, bucket_of, root_of
 from dynamo_ray.core.replica.pages import block_reply
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.self_contained import is_droppable
-from dynamo_ray.core.versions.version import digest
 
 PAGE_KEYS = 1000
+MAX_SORTED_KEYS = 4000  # for one page
 MAX_HASHED_BYTES = 1024 * 1024  # bytes of states hashed per page, which takes a millisecond or two
 BAD_COMPARISON = Refused(
     Code.BAD_REQUEST, "the request names a partition, Merkle branch or bucket that does not exist"
@@ -98,27 +98,27 @@ def answer_comparison(replica: Replica, to: ReplyTo, message: ComparisonRequest)
     return [Reply(to, Compared(b"" if is_same else branches, complete), replica.queue.last)]
 
 
+def _keys_in_order(replica: Replica, message: Enumerate) -> Iterator[bytes]:
+    partition, buckets, after = message.partition, set(message.buckets), message.after
+    # Scanning the whole partition for each page pays only if there are few pages.
+    if len(replica.maps[partition]) * len(buckets) <= MAX_SORTED_KEYS * BUCKETS:
+        yield from sorted(filter(after.__lt__, replica.forest.keys_in(partition, buckets)))
+        return
+    while keys := replica.key_index.keys_after(partition, after, PAGE_KEYS):
+        yield from (key for key in keys if bucket_of(key) in buckets)
+        after = keys[-1]
+
+
 def _page(replica: Replica, to: ReplyTo, message: Enumerate) -> Reply:
-    held, after = replica.maps[message.partition], message.after
-    there = replica.forest.keys_in(message.partition, message.buckets)
+    held, in_order = replica.maps[message.partition], _keys_in_order(replica, message)
     # Owners drop expired keys at different moments, which is no difference to repair or report.
-    heap = [key for key in there if key > after]
-    heapify(heap)
-    in_order = (heappop(heap) for _ in range(len(heap)))
     listed = (key for key in in_order if not is_droppable(held[key], replica.expired_ms))
     keys = list(islice(listed, PAGE_KEYS + 1))
-    digests: list[bytes] = []
-    sizes: list[int] = []
-    hashed = 0
-    for key in keys[:PAGE_KEYS]:
-        if hashed > MAX_HASHED_BYTES:
-            break
-        hashed += len(held[key])
-        digests.append(digest(held[key]))
-        sizes.append(len(held[key]))
-    last, keys = len(keys) == len(digests), keys[: len(digests)]
-    page = Enumerated(keys, digests, sizes, last)
-    return Reply(to, page, replica.queue.pending_at(keys))
+    first = keys[:PAGE_KEYS]
+    block = read_block(replica.maps, [message.partition] * len(first), first, MAX_HASHED_BYTES)
+    digests, sizes = replica.forest.hasher.digests(block.states), list(map(len, block.states))
+    page = Enumerated(block.keys, digests, sizes, block.consumed == len(keys))
+    return Reply(to, page, replica.queue.pending_at(block.keys))
 
 
 def is_valid_comparison(message: ComparisonRequest, partitions: int) -> bool:

@@ -166,8 +166,12 @@ class MerkleForest:
         return tree.buckets(branch) if tree is not None else bytes(WIDTH)
 
     def keys_in(self, partition: int, buckets: Collection[int]) -> list[bytes]:
-        wanted = set(buckets)
-        return [key for key in self._maps[partition] if bucket_of(key) in wanted]
+        hasher, wanted = self.hasher, bytearray(BUCKETS)
+        for bucket in buckets:
+            wanted[bucket] = 1
+        keys = hasher.keys_of(self._maps[partition])
+        starts = range(0, len(keys), hasher.slice_keys)
+        return [key for at in starts for _, key in hasher.find_stale(keys, at, wanted)[0]]
 
     def _flush_dirty(self) -> None:
         if self._dirty:

@@ -61,6 +61,14 @@ class KeyIndex:
             left -= missing
         return True
 
+    def sort_step(self, partition: int) -> bool:
+        """Sort some of a partition's keys. Return False if too few were left to need a step."""
+        self._was_used = True
+        if not self._tables or self._tables[partition].arrange(0) <= KEYS_PER_SLICE // 4:
+            return False
+        self._tables[partition].arrange(KEYS_PER_SLICE)
+        return True
+
     def ranged(self, prefix: bytes, after: bytes, most: int) -> tuple[list[bytes], list[bytes]]:
         self._was_used = True
         found: tuple[list[bytes], list[bytes]]

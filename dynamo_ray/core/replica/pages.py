@@ -7,7 +7,8 @@ it gets a page that is not full. Each page reflects the data at the time of its 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
+from itertools import chain
+from operator import lt
 
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy, CopyWithin, Scan, Scanned
@@ -46,7 +47,7 @@ def block_reply(
 
 def is_ascending(after: bytes, keys: Sequence[bytes]) -> bool:
     """Return whether the `keys` of a page are in ascending order and all sort after `after`."""
-    return all(before < key for before, key in pairwise([after, *keys]))
+    return all(map(lt, chain([after], keys), keys))
 
 
 def count_fitting(states: Iterable[bytes], max_bytes: int) -> int:

@@ -10,6 +10,7 @@ from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.repair.backed_up import NO_BACKUP, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
+from dynamo_ray.native.columns import highest_writers
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node.log_driver import LogDriver
 
@@ -61,7 +62,7 @@ class BackupDriver:
         """Send a page of states to a backup, once the record on disk covers them."""
         if self._record.last_ms == UNKNOWN:
             self._assume_backup()
-        self._record.on_page(Copied(*fields).states, self._member.time.wall_ms())
+        self._record.on_page(highest_writers(Copied(*fields).states), self._member.time.wall_ms())
         self._member.spawn(self._save_and_send(connection, call, fields))
 
     async def _save_and_send(self, connection: Any, call: int, fields: Sequence[Any]) -> None:

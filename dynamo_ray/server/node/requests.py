@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from dynamo_ray.core.messages.kinds import COPY, SCAN
+from dynamo_ray.core.messages.kinds import COPY, LIST, SCAN
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
@@ -15,22 +15,37 @@ from dynamo_ray.core.messages.repair import (
     Copy,
     CopyWithin,
     Enumerate,
-    MergeBlock,
     Offer,
     Reap,
+    RestoreFetch,
+    RestoreMerge,
     Scan,
 )
-from dynamo_ray.core.messages.unions import ExactRequest, FingerprintRequest
+from dynamo_ray.core.messages.unions import BlockRequest, ExactRequest, FingerprintRequest
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.wire.keys import PEER
 
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, CommitTransfer.KIND)
-BLOCK_KINDS = (MergeBlock.KIND, *(request.KIND for request in get_args(FingerprintRequest)))
+BLOCK_KINDS = tuple(request.KIND for request in get_args(BlockRequest | FingerprintRequest))
 _EXACT = tuple(request.KIND for request in get_args(ExactRequest))
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
 NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *BLOCK_KINDS, *_EXACT, *_READ_ONLY)
+
+
+def gives_way(connection: Any, kind: int) -> bool:
+    """Return whether a request comes from a command that reads or writes whole partitions."""
+    if connection.role == PEER:  # other nodes pace their requests themselves
+        return kind in (RestoreFetch.KIND, RestoreMerge.KIND)
+    return kind in (SCAN, COPY, LIST, *_READ_ONLY)
+
+
+def partition_to_sort(kind: int, fields: list[Any], partitions: int) -> int | None:
+    """Return the partition whose ordinary keys a request reads in order, if it names one."""
+    at = {SCAN: 0, COPY: 0, Enumerate.KIND: 2}.get(kind, len(fields))
+    partition = fields[at] if at < len(fields) else None
+    return partition if type(partition) is int and 0 <= partition < partitions else None
 
 
 def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | None:

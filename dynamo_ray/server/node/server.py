@@ -47,6 +47,7 @@ from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
+from dynamo_ray.server.node.command_driver import CommandDriver
 from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
@@ -59,7 +60,7 @@ from dynamo_ray.server.node.metrics import NodeMetrics
 from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
-from dynamo_ray.server.node.requests import check_envelope, parse_listing
+from dynamo_ray.server.node.requests import check_envelope, gives_way, parse_listing
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.wire.connections import Connection
@@ -104,6 +105,7 @@ class NodeServer(Member):
         self._renewing = False
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
         self._backups = BackupDriver(self, log)
+        self._commands = CommandDriver(self, self.node, self._on_request)
         if storage.store.earlier_incarnation or storage.store.doubted:  # not a new cluster
             times = config.settings.times
             probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
@@ -128,6 +130,12 @@ class NodeServer(Member):
     # ---- requests
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
+        if gives_way(connection, kind) and not self._closing:
+            self._commands.on_message(connection, call, kind, fields)
+        else:
+            self._on_request(connection, call, kind, fields)
+
+    def _on_request(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if self._closing:
             reply_to(connection, call, Refused.KIND, to_fields(STOPPING))
             return

@@ -199,7 +199,7 @@ def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
 
 
 def test_node_hashes_a_bounded_number_of_bytes_per_request_for_key_digests() -> None:
-    held = {b"%d" % i: state(version(dot("a", 1), bytes(700_000))) for i in range(3)}
+    held = {b"%d" % i: state(version(dot("a", 1), bytes(500_000))) for i in range(3)}
     page = asked(pair({}, held), Enumerate(0, list(range(1024)), b""))
     assert (page.keys, page.last) == ([b"0", b"1"], False)
     page = asked(pair({}, held), Enumerate(0, list(range(1024)), b"1"))

@@ -1,0 +1,48 @@
+"""The queue in which the requests of a backup, restore, scan or `verify` give way to clients.
+
+A node takes one step at a time: it serves a request, or sorts some keys for it. Then it pauses, so
+that all commands together get only the time that clients leave (repair/pace.py). Requests wait
+before they are validated, so their epochs and deadlines are checked when they take effect.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Generic, TypeVar
+
+from dynamo_ray.core.repair.pace import SpareCapacity, pause_after
+from dynamo_ray.core.replica.key_index import KeyIndex
+
+MAX_WAITING = 64
+MAX_DELAY_S = 0.5  # far below the time after which a command takes a node for dead
+MAX_SORTING_S = 2.0  # likewise; sorting the rest at once is several times as fast as in steps
+
+T = TypeVar("T")
+
+
+class CommandQueue(Generic[T]):
+    def __init__(self, index: KeyIndex, spare: SpareCapacity) -> None:
+        self._index, self._spare = index, spare
+        self._waiting: deque[tuple[T, int | None, float]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def add(self, request: T, to_sort: int | None, now_s: float) -> T | None:
+        """Queue a request. If the queue is full, return its oldest one, to be served at once."""
+        self._waiting.append((request, to_sort, now_s))
+        return self._waiting.popleft()[0] if len(self) > MAX_WAITING else None
+
+    def step(self, now_s: float) -> T | None:
+        """Return the next request to serve, or None if this step has sorted keys for it."""
+        _, to_sort, added_s = self._waiting[0]
+        has_time = now_s - added_s < MAX_SORTING_S
+        if to_sort is not None and has_time and self._index.sort_step(to_sort):
+            return None
+        return self._waiting.popleft()[0]
+
+    def pause_s(self, began_s: float, now_s: float) -> float:
+        """Return how long to pause after a step that began at `began_s`."""
+        waited_s = now_s - self._waiting[0][2] if self._waiting else 0.0
+        wanted_s = pause_after(now_s - began_s, self._spare.share)
+        return max(0.0, min(wanted_s, MAX_DELAY_S - waited_s))
