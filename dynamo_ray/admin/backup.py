@@ -22,7 +22,6 @@ from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedErr
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
-from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import MissingFileError, NewerFormatError, StorageError
 from dynamo_ray.storage.locations import RemoteFolder, open_location
@@ -154,13 +153,8 @@ class _BackupWriter:
 
     async def _work(self) -> None:
         for partition in self._left:
-            states = self._reader.states(partition)
-            records = (
-                Record(partition, key, state, b"")
-                for page in self._pages(states)
-                for key, state in zip(page.keys, page.states, strict=True)
-            )
-            await self._write(self._new.write, partition, records)
+            pages = self._pages(self._reader.states(partition))
+            await self._write(self._new.write, partition, pages)
             if self._values is not None:
                 exact = rows_of(self._reader, self._values, partition, self.lost)
                 rows = (row for page in self._pages(exact) for row in page)

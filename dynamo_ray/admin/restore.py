@@ -11,28 +11,39 @@ versions read (admin/restore_states.py). Keys without a value in the backup are 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate, compress, groupby, repeat
+from operator import add, not_
 from typing import Any, NamedTuple
 
-from dynamo_ray.admin import restore_states
 from dynamo_ray.admin.backup import OnProgress, verify
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
+from dynamo_ray.admin.restore_blocks import Planner, compare
 from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
 from dynamo_ray.admin.restore_report import NO_EXACT_KEYS, DryRunCounts, RestoreResult, lacking_in
 from dynamo_ray.admin.restore_source import Source
-from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
-from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import (
     TRANSIENT,
@@ -43,9 +54,11 @@ from dynamo_ray.core.messages.messages import (
     Merged,
     Refused,
 )
+from dynamo_ray.core.messages.repair import RestoreFetch, RestoreMerge
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
+from dynamo_ray.core.scan.partition_scan import Rows, merge_rows
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import restorer_id
 from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
 from dynamo_ray.process import runtime
@@ -53,8 +66,6 @@ from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.wire.keys import client_credentials, client_token, peer_credentials
 
-BATCH_KEYS = 500
-BATCH_BYTES = 1024 * 1024
 CONCURRENCY = 4
 REQUEST_S = 10.0
 RETRY_FOR_S = 15.0
@@ -138,16 +149,21 @@ class _RingChangedError(Exception):
 
 
 class _Batch(NamedTuple):
-    owners: tuple[bytes, ...]
-    epoch: bytes
+    partition: int
     keys: list[bytes]
-    partitions: list[int]
     states: list[bytes]
+    owners: tuple[bytes, ...] = ()
+    epoch: bytes = b""
+
+    @property
+    def partitions(self) -> list[int]:
+        return [self.partition] * len(self.keys)
 
     def part(self, rows: slice) -> _Batch:
-        return _Batch(
-            self.owners, self.epoch, self.keys[rows], self.partitions[rows], self.states[rows]
-        )
+        return self._replace(keys=self.keys[rows], states=self.states[rows])
+
+    def states_in(self, held: dict[bytes, bytes]) -> list[bytes]:
+        return list(map(held.get, self.keys, repeat(b"")))
 
 
 _Work = Callable[[_Batch], Coroutine[Any, Any, None]]
@@ -167,7 +183,8 @@ class _Restorer:
         self._nodes, self._settings, self._source = nodes, settings, source
         self._on_progress, self._dry_run = on_progress, dry_run
         self._result = RestoreResult(0, [], DryRunCounts() if dry_run else None)
-        self._writer = restorer_id(runtime.wall_ms(), runtime.random_bytes(8))
+        writer = restorer_id(runtime.wall_ms(), runtime.random_bytes(8))
+        self._planner = Planner(self._result, writer)
         self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
         self._partition = self._bytes = 0
 
@@ -184,7 +201,7 @@ class _Restorer:
                 work: _Work = self._merge_batch
                 if reader is not None:
                     work = partial(self._overwrite_batch, await self._read_all(reader, saved))
-                for batch in self._batches(list(saved), list(saved.values())):
+                for batch in self._batches(partition, list(saved), list(saved.values())):
                     tasks.add(asyncio.create_task(work(batch)))
                     tasks = await _limit_pending(CONCURRENCY - 1, tasks)
                 self._report()
@@ -201,86 +218,63 @@ class _Restorer:
         The restore report counts any other live keys that the scan finds as ONLY_IN_CLUSTER.
         """
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
-        held = {}
+        held: dict[bytes, bytes] = {}
         async for rows in reader.states(self._partition, self._source.prefix):
-            now_ms = runtime.wall_ms()
-            for key, state in zip(rows.keys, rows.states, strict=True):
-                if key in saved:
-                    held[key] = state
-                elif decision := restore_states.unsaved(state, now_ms):
-                    self._count(decision)
+            is_saved = list(map(saved.__contains__, rows.keys))
+            held.update(compress(zip(rows.keys, rows.states, strict=True), is_saved))
+            others = list(compress(rows.states, map(not_, is_saved)))
+            self._planner.unsaved(others, runtime.wall_ms())
         return held
 
     async def _merge_batch(self, batch: _Batch) -> None:
-        held: dict[bytes, bytes] = {}
-        await self._at_owners(batch, partial(self._fetch, held))
-        now_ms, rows = runtime.wall_ms(), zip(batch.keys, batch.states, strict=True)
-        decisions = [restore_states.merging(held.get(key), saved, now_ms) for key, saved in rows]
-        await self._carry_out(batch, held, decisions)
+        found: dict[bytes, bytes] = {}
+        await self._at_owners(batch, partial(self._fetch, found))
+        held = batch.states_in(found)
+        self._planner.merging(held, batch.states, runtime.wall_ms())
+        await self._carry_out(batch, held, [batch])
 
-    async def _overwrite_batch(self, held: dict[bytes, bytes], batch: _Batch) -> None:
-        now_ms = runtime.wall_ms()
-        decisions = [
-            restore_states.overwrite(key, held.get(key), saved, self._writer, now_ms)
-            for key, saved in zip(batch.keys, batch.states, strict=True)
-        ]
-        await self._carry_out(batch, held, decisions)
+    async def _overwrite_batch(self, found: dict[bytes, bytes], batch: _Batch) -> None:
+        held = batch.states_in(found)
+        states = self._planner.overwrite(batch.keys, held, batch.states, runtime.wall_ms())
+        # The new states may be much larger than the saved ones, so they are batched anew.
+        await self._carry_out(batch, held, self._batches(batch.partition, batch.keys, states))
 
-    async def _carry_out(
-        self, batch: _Batch, held: dict[bytes, bytes], decisions: Sequence[Decision]
-    ) -> None:
+    async def _carry_out(self, batch: _Batch, held: list[bytes], writes: Iterable[_Batch]) -> None:
         if self._result.comparison is not None:
-            for key, saved in zip(batch.keys, batch.states, strict=True):
-                self._result.comparison.count(held.get(key), saved)
+            compare(self._result.comparison, held, batch.states)
         else:
-            # The new states may be much larger than the saved ones, so they are batched anew.
-            for part in self._batches(batch.keys, [decision.state for decision in decisions]):
+            for part in writes:
                 await self._at_owners(part, self._merge)
-        for decision in decisions:
-            self._count(decision)
         self._result.keys += len(batch.keys)
         self._bytes += sum(map(len, batch.states))
         self._report()
 
-    def _count(self, decision: Decision) -> None:
-        (self._result.shared if decision.is_shared else self._result.ordinary).add(decision.outcome)
-
-    def _batches(self, keys: Sequence[bytes], states: Sequence[bytes]) -> Iterator[_Batch]:
-        batches: dict[tuple[bytes, ...], _Batch] = {}
-        sizes: dict[tuple[bytes, ...], int] = {}
+    def _batches(self, partition: int, keys: list[bytes], states: list[bytes]) -> Iterator[_Batch]:
         # The key that fills a batch may take another half of a frame.
-        max_bytes = min(BATCH_BYTES, self._settings.limits.frame_bytes // 4)
-        for key, state in zip(keys, states, strict=True):
-            ring = self._nodes.ring
-            partition = partition_of(key, ring.partitions)
-            owners = ring.owners(partition)
-            new = _Batch(owners, ring.epoch_of(partition), [], [], [])
-            batch = batches.setdefault(owners, new)
-            batch.keys.append(key)
-            batch.partitions.append(partition)
-            batch.states.append(state)
-            sizes[owners] = sizes.get(owners, 0) + len(key) + len(state)
-            if len(batch.keys) >= BATCH_KEYS or sizes[owners] >= max_bytes:
-                yield batches.pop(owners)
-                sizes[owners] = 0
-        yield from batches.values()
+        max_bytes = min(BLOCK_BYTES, self._settings.limits.frame_bytes // 4)
+        sizes = [0, *accumulate(map(add, map(len, keys), map(len, states)))]
+        start = 0
+        while start < len(keys):
+            end = min(start + BLOCK_KEYS, bisect_left(sizes, sizes[start] + max_bytes))
+            yield _Batch(partition, keys[start:end], states[start:end])
+            start = end
 
     async def _at_owners(self, batch: _Batch, work: _Work) -> None:
-        """Await `work(batch)`. If the ring changes, regroup the keys by their owners and retry."""
-        retries, left = StaleRingRetries(), [batch]
-        while left:
-            part = left.pop()
+        """Await `work` for the batch with its owners filled in. Retry if the ring changes."""
+        retries, partition = StaleRingRetries(), batch.partition
+        while True:
+            ring = self._nodes.ring
+            batch = batch._replace(owners=ring.owners(partition), epoch=ring.epoch_of(partition))
             try:
-                await work(part)
+                return await work(batch)
             except _RingChangedError as stale:
-                pause_s = retries.pause_s(part.epoch)
+                pause_s = retries.pause_s(batch.epoch)
                 if pause_s is None:
                     self._failed.update(stale.nodes)
                 else:
                     await asyncio.sleep(pause_s)
                     await self._nodes.reach(stale.nodes)
                     await self._nodes.learn(stale.nodes)
-                left += self._batches(part.keys, part.states)
 
     def _report(self) -> None:
         self._on_progress(self._partition, self._source.partitions, self._result.keys, self._bytes)
@@ -311,10 +305,8 @@ class _Restorer:
             return
         if self._dry_run and len(fetched) < self._settings.r:  # a real restore needs only W owners
             raise UnavailableError(self._settings.r, len(fetched))
-        for answer in fetched:
-            for key, state in zip(batch.keys, answer.states, strict=True):
-                if state:
-                    held[key] = merge(held.get(key, state), state)
+        for states, _ in groupby(answer.states for answer in fetched):  # most copies are equal
+            merge_rows(held, Rows(list(compress(batch.keys, states)), list(filter(None, states))))
 
     async def _ask_all(self, owners: Sequence[bytes], epoch: bytes, message: Any) -> list[Any]:
         answers = await asyncio.gather(*(self._ask(node, epoch, message) for node in owners))
@@ -329,7 +321,7 @@ class _Restorer:
         deadline, backoff = loop.time() + RETRY_FOR_S, Backoff(RETRY_FIRST_S, RETRY_MAX_S)
         while node not in self._failed:
             await self._nodes.reach([node])
-            answer = await self._nodes.ask_owner(node, epoch, message, REQUEST_S)
+            answer = await self._nodes.ask_owner(node, epoch, self._for(node, message), REQUEST_S)
             if is_epoch_mismatch(answer) or _is_too_long(answer):
                 return answer  # the caller regroups or splits the batch
             is_refused = isinstance(answer, Refused)
@@ -342,6 +334,13 @@ class _Restorer:
                 break
             await asyncio.sleep(wait_s)
         return None
+
+    def _for(self, node: bytes, message: Fetch | Merge) -> Fetch | Merge:
+        """Return the form of `message` that gives way to clients, if the node's release has it."""
+        record = self._nodes.placement.view.nodes().get(node)
+        if record is None or published_level(record) < Level.BLOCKS:
+            return message
+        return (RestoreFetch if isinstance(message, Fetch) else RestoreMerge)(*to_fields(message))
 
 
 def _is_too_long(answer: Any) -> bool:

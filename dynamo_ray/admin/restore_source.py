@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
-from typing import TypeVar
+from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from itertools import groupby
+from typing import TypeVar, cast
 
-from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.scan.listing import ExactRow
 from dynamo_ray.errors import BackupRefusedError
+from dynamo_ray.native.columns import partitions_of
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
@@ -34,8 +36,10 @@ class Source:
 
     def _read_states(self, partition: int) -> dict[bytes, bytes]:
         columns = archive.read_file(self._folder, self.backup, partition)
-        rows = zip(columns.keys, columns.states, strict=True)
-        return {key: state or b"" for key, state in rows if key.startswith(self.prefix)}
+        keys, states, prefix = columns.keys, cast("list[bytes]", columns.states), self.prefix
+        end = bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])
+        selected = slice(bisect_left(keys, prefix), end)
+        return dict(zip(keys[selected], states[selected], strict=True))
 
     def _read_exact(self, partition: int) -> dict[bytes, ExactRow]:
         rows = archive.read_exact_file(self._folder, self.backup, partition)
@@ -51,13 +55,22 @@ class Source:
             end = (partition + 1) * self.backup.origin.partitions
             while unread and unread[-1] * self.partitions < end:
                 try:
-                    rows = await asyncio.to_thread(read, unread.pop())
+                    rows = await asyncio.to_thread(read, file := unread.pop())
                 except StorageError as error:  # the file was damaged after it was verified
                     raise BackupRefusedError(
                         "the restore stopped partway because a file of the backup"
                         f" {self._folder.name}/{self.backup.name} cannot be read ({error});"
                         " restore again from an intact copy"
                     ) from error
-                for key, row in rows.items():
-                    pending.setdefault(partition_of(key, self.partitions), {})[key] = row
+                for target, some in self._regrouped(file, rows):
+                    pending.setdefault(target, {}).update(some)
             yield partition, pending.pop(partition, {})
+
+    def _regrouped(self, file: int, rows: dict[bytes, T]) -> Iterator[tuple[int, dict[bytes, T]]]:
+        """Split the rows of the backup's partition `file` by their partition in the cluster."""
+        if self.backup.origin.partitions == self.partitions:
+            yield file, rows
+            return
+        items, place_of = list(rows.items()), partitions_of(list(rows), self.partitions).__getitem__
+        for partition, group in groupby(sorted(range(len(items)), key=place_of), place_of):
+            yield partition, dict(map(items.__getitem__, group))

@@ -1,4 +1,4 @@
-"""Decides what a restore writes to one eventually consistent key or CRDT, and what it reports."""
+"""Decides what a restore writes to one key, and reports. restore_blocks.py has the common cases."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from dynamo_ray.admin.add_ons import MergedValue, is_placeholder, merged_value
 from dynamo_ray.admin.restore_report import Outcome
 from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.core.versions.garbage import is_plain_value
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import live_versions, overwriting
-from dynamo_ray.core.versions.version import PAYLOAD_AT, State, Version, clock_of, decode
+from dynamo_ray.core.versions.version import State, Version, clock_of, decode
 
 
 class Decision(NamedTuple):
@@ -44,8 +43,6 @@ class _Contents(NamedTuple):
 
 def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
     """Predict the outcome of merging a key's backed-up state into its current state `held`."""
-    if held in (None, saved) and _is_plain(saved):
-        return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
     after = _contents(merge(held or saved, saved), now_ms)
     if not wanted.versions:
@@ -62,8 +59,6 @@ def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
 
 def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_ms: int) -> Decision:
     """Return the write that resets a key from its current state `held` to the backup's state."""
-    if held == saved and _is_plain(saved):
-        return Decision(Outcome.PRESENT, False, saved)
     both = merge(held or saved, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
     shared = wanted.shared is not None
@@ -91,15 +86,9 @@ def unsaved(held: bytes, now_ms: int) -> Decision | None:
 
     `held` is the key's encoded state. Returns None if the key is deleted or expired.
     """
-    if _is_plain(held):
-        return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     if live := live_versions(held, now_ms):
         return Decision(Outcome.ONLY_IN_CLUSTER, SHARED.matches(live[0].payload), held)
     return None
-
-
-def _is_plain(state: bytes) -> bool:
-    return is_plain_value(state) and not state.startswith(SHARED.magic, PAYLOAD_AT)
 
 
 def _contents(state: bytes | None, now_ms: int) -> _Contents:

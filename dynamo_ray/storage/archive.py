@@ -16,19 +16,14 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
-from itertools import pairwise
-from typing import Any
+from operator import lt
+from typing import Any, cast
 
-from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.scan.listing import ExactRow
-from dynamo_ray.core.versions.version import (
-    KIND_AT,
-    Kind,
-    MalformedStateError,
-    decode,
-    decode_strict,
-    is_simple,
-)
+from dynamo_ray.core.scan.partition_scan import Rows
+from dynamo_ray.core.versions.columns import Shape, rows_with
+from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
+from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Columns, Record
 from dynamo_ray.storage.disk import Folder
@@ -45,6 +40,7 @@ from dynamo_ray.storage.snapshot import (
     parse_checksums,
     read_verified_arrow,
     write_arrow,
+    write_slices,
 )
 
 FORMAT = 1
@@ -119,10 +115,11 @@ class BackupWriter:
         folder.make_dir(name)
         folder.sync_dir("")
 
-    def write(self, partition: int, records: Iterable[Record]) -> None:
+    def write(self, partition: int, pages: Iterable[Rows]) -> None:
+        """Write a partition's ordinary keys, given in order as pages that are not empty."""
         counts = Counter[str]()
         path = f"{self.name}/{file_name(partition)}"
-        entry = write_arrow(self._folder, path, _counting(records, counts))
+        entry = write_slices(self._folder, path, _counting(partition, pages, counts))
         if entry is not None:
             self._files[partition] = entry
             self._counts[partition] = counts
@@ -227,6 +224,8 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
     """Read a partition's records from a backup. Raises StorageError if any record is invalid."""
     path = backup.path(partition)
     columns = _read(folder, path, backup, partition, backup.files[partition])
+    if are_canonical(cast("list[bytes]", columns.states)):
+        return columns
     for key, state in zip(columns.keys, columns.states, strict=True):
         try:
             decode_strict(state or b"")
@@ -263,17 +262,18 @@ def _read(
             f"the backup file {path} is damaged: one of its records has no data, or has a hint,"
             " which is not allowed in a backup; take a new backup if you can"
         )
-    if not all(a < b for a, b in pairwise(columns.keys)):
+    if not all(map(lt, columns.keys, columns.keys[1:])):
         raise DamagedFileError(
             f"the backup file {path} is damaged: its keys are out of order or repeated; take a new"
             " backup if you can"
         )
-    for key in columns.keys:
-        if partition_of(key, backup.origin.partitions) != partition:
-            raise DamagedFileError(
-                f"the backup file {path} is damaged: it is for partition {partition}, but contains"
-                f" the key {key!r} of another partition; take a new backup if you can"
-            )
+    places = partitions_of(columns.keys, backup.origin.partitions)
+    if others := set(places) - {partition}:
+        key = columns.keys[places.index(min(others))]
+        raise DamagedFileError(
+            f"the backup file {path} is damaged: it is for partition {partition}, but contains"
+            f" the key {key!r} of another partition; take a new backup if you can"
+        )
     return columns
 
 
@@ -292,17 +292,15 @@ def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, 
             yield path_of(partition), entry, problem
 
 
-def _counting(records: Iterable[Record], counts: Counter[str]) -> Iterator[Record]:
-    keys = values = versions = 0
-    for record in records:
-        kinds = _kinds_of(record.state or b"")
-        keys, values, versions = keys + 1, values + kinds.count(Kind.VALUE), versions + len(kinds)
-        yield record
-    counts.update(keys=keys, values=values, tombstones=versions - values)
-
-
-def _kinds_of(state: bytes) -> list[int]:
-    return [state[KIND_AT]] if is_simple(state) else [v.kind for v in decode(state).versions]
+def _counting(partition: int, pages: Iterable[Rows], counts: Counter[str]) -> Iterator[Columns]:
+    for page in pages:
+        shapes = shapes_of(page.states)
+        live, dead = shapes.count(Shape.LIVE), shapes.count(Shape.DEAD)
+        counts.update(keys=len(shapes), values=live, tombstones=dead)
+        for row in rows_with(Shape.HARD, shapes):
+            versions = decode(page.states[row]).versions
+            counts.update("values" if x.kind == Kind.VALUE else "tombstones" for x in versions)
+        yield Columns([partition] * len(shapes), page.keys, page.states, ())
 
 
 def _has_valid_fields(stored: Origin | BackupCounts) -> bool:

@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable, Iterator
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from itertools import chain, islice
+from io import BytesIO
+from itertools import accumulate, chain, islice
+from operator import sub
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -347,11 +350,25 @@ def _lists(batch: pa.RecordBatch, path: str) -> Iterator[list[Any]]:
             f"{path} is corrupt: it has a record whose partition or key is null; check whether"
             " another program wrote the file"
         )
-    yield from (partitions.to_pylist(), keys.to_pylist(), states.to_pylist())
+    yield from (_numbers(partitions, len(partitions)), _cells(keys), _cells(states))
     if hints.null_count == batch.num_rows:  # the usual case; this shortcut is ten times as fast
         yield [b""] * batch.num_rows
     else:
         yield checked_hints(hints.to_pylist(), path)
+
+
+def _numbers(column: pa.Array, count: int) -> list[int]:
+    """Return the first `count` numbers or offsets of a validated column."""
+    return memoryview(column.buffers()[1] or b"")[: 4 * count].cast("I").tolist()
+
+
+def _cells(column: pa.Array) -> list[bytes | None]:
+    """Return the same as `to_pylist` for a validated binary column, several times as fast."""
+    if column.null_count or not len(column):
+        return list(column.to_pylist())
+    offsets, content = _numbers(column, len(column) + 1), BytesIO(column.buffers()[2])
+    content.seek(offsets[0])
+    return list(map(content.read, map(sub, offsets[1:], offsets)))
 
 
 class _ArrowFile:
@@ -362,11 +379,11 @@ class _ArrowFile:
         self.size = 0
         self.closed = False
         self._source = source
-        self._parts: list[bytes] = []
+        self._parts: list[bytes | pa.Buffer] = []
         self._hash = _checksum(b"")
 
     def write(self, part: bytes | pa.Buffer) -> None:
-        self._parts.append(bytes(part))
+        self._parts.append(part)
 
     def flush(self) -> None:
         """Do nothing; pyarrow calls this."""
@@ -410,12 +427,20 @@ def _next_batch(source: Iterator[Record]) -> list[Record]:
 def _batch(columns: Columns) -> pa.RecordBatch:
     partitions, keys, states, hints = columns
     arrays = [
-        pa.array(partitions, UINT32),
-        pa.array(keys, BINARY),
-        pa.array(states, BINARY),
-        pa.array([one or None for one in hints] or [None] * len(keys), BINARY),
+        pa.Array.from_buffers(UINT32, len(keys), [None, pa.py_buffer(array("I", partitions))]),
+        _binary(keys),
+        _binary(states),
+        _binary([one or None for one in hints]) if any(hints) else pa.nulls(len(keys), BINARY),
     ]
     return pa.RecordBatch.from_arrays(arrays, schema=SCHEMA)
+
+
+def _binary(cells: Sequence[Any]) -> pa.Array:
+    if not all(cells):
+        return pa.array(cells, BINARY)  # its first call is slow, because it imports pandas
+    offsets = struct.pack(f"{len(cells) + 1}i", 0, *accumulate(map(len, cells)))
+    buffers = [None, pa.py_buffer(offsets), pa.py_buffer(b"".join(cells))]
+    return pa.Array.from_buffers(BINARY, len(cells), buffers)
 
 
 def _is_compressed(metadata: pa.Buffer) -> bool:

@@ -16,8 +16,11 @@ from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.admin.restore_report import DryRunCounts, RestoreResult
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.messages import Code, Merge, Refused
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.repair import RestoreMerge
+from dynamo_ray.core.node.command_queue import CommandQueue
 from dynamo_ray.core.settings import Settings, settings_from
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.errors import (
@@ -28,6 +31,8 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.requests import check_envelope
+from dynamo_ray.sim.faults.releases import restrict
+from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
 from dynamo_ray.storage.locations import RemoteFolder
@@ -263,7 +268,7 @@ def test_restore_retries_only_temporary_refusals(
             to_n1 = cluster.nodes["n1"].listener
 
             def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
-                now = kind == Merge.KIND and connection in to_n1.connections and refusals
+                now = kind == RestoreMerge.KIND and connection in to_n1.connections and refusals
                 return refusals.pop() if now else check_envelope(connection, kind, fields)
 
             monkeypatch.setattr("dynamo_ray.server.node.server.check_envelope", judge)
@@ -274,6 +279,38 @@ def test_restore_retries_only_temporary_refusals(
             assert await restored(cluster, where) == RestoreResult(1, ["n1"])
 
     run(scenario())
+
+
+def test_backup_and_restore_wait_for_pauses_but_clients_do_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CommandQueue, "pause_s", lambda *_: 0.5)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"k{i}": b"v" for i in range(100)}, w=3)
+            began_s = runtime.monotonic()
+            where = await back_up(cluster, tmp_path / "backups")
+            assert runtime.monotonic() - began_s > 0.5 * SMALL.partitions
+            restoring = asyncio.create_task(restored(cluster, where))
+            await asyncio.sleep(0.75 * SMALL.partitions)
+            await asyncio.wait_for(client.put("new", b"v", w=3), 0.1)
+            assert not restoring.done() and await restoring == RestoreResult(100, [])
+
+    run(scenario())
+
+
+def test_nodes_of_an_earlier_release_are_backed_up_and_restored(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            await (await cluster.connect()).put("k", b"v", w=3)
+            done = await restored(cluster, await back_up(cluster, tmp_path / "backups"))
+            assert done == RestoreResult(1, []) and done.ordinary.present == 1
+
+    with Patches() as patches:
+        restrict(patches, lambda: Level.EARLY_REMOVAL)
+        run(scenario())
 
 
 def test_backup_tolerates_one_dead_node_but_stays_unfinished_with_two(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ LAYERS |= {
     "sim": {"sim.virtual", "admin", "server", "client", "wire", "storage", "native", RUNTIME}
     | BASE,
     "rows": {"actors", "client", "codecs"} | BASE,
-    "admin": {"client", "codecs.add_ons", "wire", "storage", RUNTIME} | BASE,
+    "admin": {"client", "codecs.add_ons", "native", "wire", "storage", RUNTIME} | BASE,
     "monitor": {"admin", "client", "wire"} | PROFILES | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
     | {"codecs.add_ons", "resolvers", "rows", LAZY_IMPORTS, GREEN, WORKER_THREAD, RAY_OPTIONS}

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pyarrow import fs
 
+from dynamo_ray.core.scan.partition_scan import Rows
 from dynamo_ray.storage.archive import (
     BackupWriter,
     Origin,
@@ -16,7 +17,6 @@ from dynamo_ray.storage.archive import (
     read_file,
     unused_name,
 )
-from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Folder, RealDisk
 from dynamo_ray.storage.errors import (
     MissingFileError,
@@ -113,11 +113,11 @@ def test_backup_to_an_object_store_needs_no_delete_permission(tmp_path: Path) ->
 def test_backup_is_read_back_from_local_and_remote_locations(place: Folder) -> None:
     name = unused_name(place, "carts", "20260101T000000Z")
     new = BackupWriter(place, name)
-    records = [Record(0, b"%04d" % i, STATE, b"") for i in range(9000)]
-    new.write(0, iter(records))
+    keys = [b"%04d" % i for i in range(9000)]
+    new.write(0, (Rows(some, [STATE] * len(some)) for some in (keys[:5000], keys[5000:])))
     backup = new.finish(ORIGIN)
     assert backup_names(place) == [name] and read_backup(place, name) == backup
-    assert read_file(place, backup, 0).keys == [record.key for record in records]
+    assert read_file(place, backup, 0).keys == keys
     assert unused_name(place, "carts", "20260101T000000Z") == f"{name}-2"
 
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import compress
+from operator import ne
 
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.values import value
@@ -141,15 +142,27 @@ class PartitionScan:
 
 
 def merged(pages: Iterable[Page], end: bytes | None) -> Rows:
-    held: dict[bytes, bytes] = {}
+    """Merge the rows of `pages` up to the key `end`."""
+    distinct: list[Rows] = []
     for page in pages:
         count = len(page.keys) if end is None else bisect_right(page.keys, end)
-        for key, state in islice(zip(page.keys, page.states, strict=True), count):
-            other = held.setdefault(key, state)
-            if other != state:
-                held[key] = merge(other, state)
+        rows = Rows(list(page.keys[:count]), list(page.states[:count]))
+        if count and rows not in distinct:
+            distinct.append(rows)
+    if len(distinct) == 1:
+        return distinct[0]
+    held: dict[bytes, bytes] = {}
+    for rows in distinct:
+        merge_rows(held, rows)
     keys = sorted(held)
-    return Rows(keys, [held[key] for key in keys])
+    return Rows(keys, list(map(held.__getitem__, keys)))
+
+
+def merge_rows(held: dict[bytes, bytes], rows: Rows) -> None:
+    """Merge `rows` into the states in `held`."""
+    differs = map(ne, map(held.setdefault, rows.keys, rows.states), rows.states)
+    for key, state in compress(zip(rows.keys, rows.states, strict=True), differs):
+        held[key] = merge(held[key], state)
 
 
 def rest_of(page: Page, end: bytes) -> Page:
