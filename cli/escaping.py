@@ -19,5 +19,11 @@ def escaped(text: str) -> str:
 
 def json_text(value: Any, indent: int | None = None) -> str:
     """Return `value` as JSON, with control characters escaped and other Unicode left as it is."""
-    text = json.dumps(value, indent=indent, ensure_ascii=False, default=str)
+    return escaped_json(json.dumps(value, indent=indent, ensure_ascii=False, default=str))
+
+
+def escaped_json(text: str) -> str:
+    """Escape the control characters that `json` has left in `text`."""
+    if text.isascii() and "\x7f" not in text:
+        return text
     return CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

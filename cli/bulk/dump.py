@@ -9,13 +9,15 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import compress
+from json.encoder import encode_basestring
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from .. import render
 from ..add_ons.shared import _shown
 from ..connect import ClusterAccess, connected
-from ..escaping import json_text
+from ..escaping import escaped_json, json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
 from ..options import EXACT, JSON, Target, flag, key_bytes, option, required
@@ -27,9 +29,12 @@ if TYPE_CHECKING:
 
 BATCH_KEYS = 100
 
+Table = dict[str, list[Any]]
+"""Rows of a dump, by column. A cell of `contents` is a shared value as JSON, or else empty."""
+
 
 class Sink(Protocol):
-    def write(self, rows: list[dict[str, Any]]) -> None: ...
+    def write(self, columns: Table) -> None: ...
 
     def close(self) -> None: ...
 
@@ -41,21 +46,35 @@ class NdJsonSink:
         from .items import DUMP_SCHEMA
 
         self._file = file
-        self._line({"schema": DUMP_SCHEMA, **({"exact": True} if exact else {})})
+        header = {"schema": DUMP_SCHEMA, **({"exact": True} if exact else {})}
+        file.write(json_text(header).encode() + b"\n")
 
-    def write(self, rows: list[dict[str, Any]]) -> None:
-        for row in rows:
-            self._line(
-                {**render.named("key", row["key"]), **render.named("value", row["value"])}
-                | {name: field for name, field in row.items() if name not in ("key", "value")}
-            )
+    def write(self, columns: Table) -> None:
+        fields, cells = [], []
+        for name, column in columns.items():
+            field, texts = _json_field(name, column)
+            fields.append(field)
+            cells.append(texts)
+        line = "{" + "".join(fields).removeprefix(", ") + "}\n"
+        # Always UTF-8, whatever the terminal's encoding: `load` reads the file back.
+        lines = "".join(map(line.__mod__, zip(*cells, strict=True)))
+        self._file.write(escaped_json(lines).encode())
 
     def close(self) -> None:
         self._file.flush()
 
-    def _line(self, row: dict[str, Any]) -> None:
-        # Always UTF-8, whatever the terminal's encoding: `load` reads the file back.
-        self._file.write(json_text(row).encode() + b"\n")
+
+def _json_field(name: str, column: list[Any]) -> tuple[str, list[Any]]:
+    """Return a column's part of the format of a line, and the cells to fill in."""
+    if name == "contents":
+        return "%s", [text and f', "{name}": {text}' for text in column]
+    if name not in ("key", "value"):
+        return f', "{name}": %d', column
+    try:
+        return f', "{name}": %s', list(map(encode_basestring, map(bytes.decode, column)))
+    except UnicodeDecodeError:
+        named = (render.named(name, data).popitem() for data in column)
+        return ", %s", [f'"{label}": {encode_basestring(text)}' for label, text in named]
 
 
 async def dump(
@@ -149,11 +168,11 @@ async def _write_dump(
 
     def write(page: Any) -> None:
         limits = connection.client.session.settings.limits
-        rows = _exact_dump_rows(page) if exact else _dump_rows(page, limits.value_bytes)
-        sink.write(rows)
-        counts["keys"] += sum(not row.get("sibling") for row in rows)
-        counts["values"] += len(rows)
-        counts["bytes"] += sum(len(row["value"]) for row in rows)
+        table = _exact_table(page) if exact else _table(page, limits.value_bytes)
+        sink.write(table)
+        counts["keys"] += len(table["key"]) if exact else table["sibling"].count(0)
+        counts["values"] += len(table["value"])
+        counts["bytes"] += sum(map(len, table["value"]))
 
     def draw(share: float) -> None:
         progress.at(share, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
@@ -195,41 +214,53 @@ async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator
         yield rows
 
 
-def _dump_rows(page: partition_scan.Rows, value_bytes: int) -> list[dict[str, Any]]:
+def _table(page: partition_scan.Rows, value_bytes: int) -> Table:
+    from dynamo_ray.codecs.add_ons import SHARED
+    from dynamo_ray.core.versions.columns import Shape, rows_with
+    from dynamo_ray.native.columns import shapes_of, values_of
+
+    now_ms = time.time_ns() // 1_000_000
+    shapes = shapes_of(page.states, now_ms, SHARED.magic)
+    is_live = list(map(Shape.LIVE.__eq__, shapes))
+    values, times_ms = values_of(list(compress(page.states, is_live)))
+    table: Table = {
+        "key": list(compress(page.keys, is_live)),
+        "value": values,
+        "sibling": [0] * len(values),
+        "siblings": [1] * len(values),
+        "wall_ms": times_ms,
+        "contents": [""] * len(values),
+    }
+    for hard in reversed(rows_with(Shape.HARD, shapes)):
+        at = shapes.count(Shape.LIVE, 0, hard)
+        for row in reversed(_rows_of(page.keys[hard], page.states[hard], now_ms, value_bytes)):
+            for column, cell in zip(table.values(), row, strict=True):
+                column.insert(at, cell)
+    return table
+
+
+def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tuple[Any, ...]]:
     from dynamo_ray.client.results import shown_at
     from dynamo_ray.codecs.add_ons import SHARED
 
-    now_ms = time.time_ns() // 1_000_000
-    rows = []
-    for key, state in zip(page.keys, page.states, strict=True):
-        # A shared value that has outgrown the limit keeps its siblings, or `load` would refuse it.
-        siblings = shown_at(state, now_ms, value_bytes)
-        rows += [
-            {
-                "key": key,
-                "value": sibling.value,
-                "sibling": position,
-                "siblings": len(siblings),
-                "wall_ms": sibling.wall_ms,
-            }
-            for position, sibling in enumerate(siblings)
-        ]
-        if len(siblings) == 1 and SHARED.matches(siblings[0].value):
-            shown = _shown(siblings[0])
-            # With longer contents, the line could exceed what `load` reads.
-            if shown.type_name and len(shown.text) <= 2 * value_bytes:
-                rows[-1]["contents"] = shown.contents
-    return rows
-
-
-def _exact_dump_rows(rows: Sequence[ExactRow]) -> list[dict[str, Any]]:
-    now_ms = time.time_ns() // 1_000_000
+    # A shared value that has outgrown the limit keeps its siblings, or `load` would refuse it.
+    siblings, contents = shown_at(state, now_ms, value_bytes), ""
+    if len(siblings) == 1 and SHARED.matches(siblings[0].value):
+        shown = _shown(siblings[0])
+        # With longer contents, the line could exceed what `load` reads.
+        if shown.type_name and len(shown.text) <= 2 * value_bytes:
+            contents = json_text(shown.contents)
     return [
-        {
-            "key": row.key,
-            "value": row.value,
-            "version": row.version,
-            "expiry_ms": min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0,
-        }
-        for row in rows
+        (key, sibling.value, position, len(siblings), sibling.wall_ms, contents)
+        for position, sibling in enumerate(siblings)
     ]
+
+
+def _exact_table(rows: Sequence[ExactRow]) -> Table:
+    now_ms = time.time_ns() // 1_000_000
+    return {
+        "key": [row.key for row in rows],
+        "value": [row.value for row in rows],
+        "version": [row.version for row in rows],
+        "expiry_ms": [min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0 for row in rows],
+    }

@@ -216,8 +216,8 @@ class ParquetSink:
         self._schema = schema = EXACT_SCHEMA if exact else SCHEMA
         self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
 
-    def write(self, rows: list[dict[str, Any]]) -> None:
-        self._writer.write_table(pa.Table.from_pylist(rows, schema=self._schema))
+    def write(self, columns: dict[str, list[Any]]) -> None:
+        self._writer.write_table(pa.Table.from_pydict(columns, schema=self._schema))
 
     def close(self) -> None:
         self._writer.close()

@@ -1176,7 +1176,7 @@ def test_any_column_of_a_dump_can_be_chosen_as_key_or_value(tmp_path: Path, form
     file = tmp_path / f"dump.{form}"
     if form == "parquet":
         sink = ParquetSink(file)
-        sink.write([row])
+        sink.write({name: [cell] for name, cell in row.items()})
         sink.close()
     else:
         text = {name: one.decode() if isinstance(one, bytes) else one for name, one in row.items()}

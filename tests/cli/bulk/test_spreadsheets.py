@@ -40,7 +40,8 @@ def test_a_csv_dump_keeps_every_byte(tmp_path: Path, exact: bool) -> None:
     more = {"version": 1, "expiry_ms": 2**60} if exact else {"sibling": 0}
     with (file := tmp_path / "dump.csv").open("wb") as opened:
         sink = CsvSink(opened, exact)
-        sink.write([{"key": key, "value": value, **more} for key, value in pairs])
+        rows = [{"key": key, "value": value, **more} for key, value in pairs]
+        sink.write({name: [row[name] for row in rows] for name in rows[0]})
         sink.close()
     found = list(open_source(file, None, Columns(exact=exact), SizeLimits()))
     assert found == [Item(*pair, False, more.get("expiry_ms", 0)) for pair in pairs]
