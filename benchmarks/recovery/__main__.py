@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 
 from benchmarks.five import own_ray
-from benchmarks.recovery.data import redis_fill_s
+from benchmarks.recovery.keyspace import redis_fill_s
 from benchmarks.recovery.steps import Recoveries
 from benchmarks.recovery.table import HEAD, Stopwatch
 from benchmarks.sessions.__main__ import positive

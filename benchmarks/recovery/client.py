@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import dynamo_ray
-from benchmarks.recovery.data import VALUE_BYTES
+from benchmarks.recovery.keyspace import VALUE_BYTES
 
 KEYS = [b"client:%d" % number for number in range(1000)]
 REPLY_S = 120

@@ -15,7 +15,7 @@ import dynamo_ray
 from benchmarks.alone import resident_bytes
 from benchmarks.peers import until
 from benchmarks.recovery.client import KEYS, steady_client
-from benchmarks.recovery.data import BATCH_KEYS, LIMIT_S, batches
+from benchmarks.recovery.keyspace import BATCH_KEYS, LIMIT_S, batches
 from benchmarks.recovery.table import Stopwatch
 from benchmarks.sessions.workload import patiently
 from dynamo_ray.admin.status import NodeStatus, Status

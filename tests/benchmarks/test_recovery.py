@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from benchmarks.recovery.client import Pairs
-from benchmarks.recovery.data import BATCH_KEYS, batches
+from benchmarks.recovery.keyspace import BATCH_KEYS, batches
 from benchmarks.recovery.table import row_of
 
 
