@@ -26,6 +26,7 @@ PyObject *entries(PyObject *module, PyObject *args);
 PyObject *table_garbage(PyObject *table, PyObject *args);
 
 /* The methods of a Table for core/replica/fingerprints.py and blocks.py. */
+PyObject *table_hold_registers(PyObject *self, PyObject *unused);
 PyObject *table_refresh(PyObject *table, PyObject *args);
 PyObject *table_digests(PyObject *table, PyObject *width);
 PyObject *table_fingerprints(PyObject *table, PyObject *leaves);

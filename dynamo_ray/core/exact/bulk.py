@@ -83,6 +83,10 @@ class BulkProposer(Proposer):
         """The keys for which a Paxos round is in progress, in no particular order."""
         return [key for _, key in (*self._rounds, *self._in_bulk)]
 
+    @property
+    def phases_began_ms(self) -> list[int]:
+        return super().phases_began_ms + [one.began_ms for one in self._bulks.values()]
+
     def is_running(self, place: KeyRef) -> bool:
         return place in self._rounds or place in self._in_bulk
 

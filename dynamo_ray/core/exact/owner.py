@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import TypeGuard, assert_never
+from typing import Protocol, TypeGuard, assert_never
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
@@ -30,6 +30,7 @@ from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, 
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import (
+    ALL_ACCEPTED,
     Accept,
     Forget,
     Forgotten,
@@ -38,6 +39,7 @@ from dynamo_ray.core.messages.paxos import (
     SetCutoff,
     TransferRegisters,
     Vote,
+    Voted,
 )
 from dynamo_ray.core.messages.unions import AcceptorRequest, NodeRequest, PeerResult
 from dynamo_ray.core.settings import Settings
@@ -45,6 +47,22 @@ from dynamo_ray.core.settings import Settings
 TOO_MANY_OPERATIONS = Refused(
     Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
 )
+
+
+class Healing(Protocol):
+    """The events that the owner passes on to core/healing/."""
+
+    def on_wake(self, now_ms: int) -> list[Effect]: ...
+
+    def has_sent(self, request: NodeRequest) -> bool: ...
+
+    def on_peer(
+        self, node: bytes, request: NodeRequest, reply: PeerResult, now_ms: int
+    ) -> list[Effect]: ...
+
+    def on_unconfirmed(
+        self, node: bytes, request: Accept | Vote, reply: PeerResult, now_ms: int
+    ) -> None: ...
 
 
 class ExactOwner:
@@ -69,6 +87,7 @@ class ExactOwner:
         self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
+        self.healing: Healing | None = None
 
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
@@ -115,6 +134,9 @@ class ExactOwner:
         """
         self.acceptor.timers.copy_to(timers)
         self.proposer.rules, self._remover.rules, self.acceptor.timers = bulk, garbage, timers
+
+    def is_old_tombstone(self, content: bytes) -> bool:
+        return self._remover.is_old(content)
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._recovery.accept_loss(partitions)
@@ -194,6 +216,8 @@ class ExactOwner:
         self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         """Handle a reply to a Paxos Accept. The returned effects may include messages to self."""
+        if reply is not ALL_ACCEPTED and self.healing is not None:
+            self.healing.on_unconfirmed(node, request, reply, now_ms)
         if self._remover.has_sent(request):
             self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
             return self._remover.on_accepted(node, request, reply)
@@ -229,7 +253,8 @@ class ExactOwner:
         self.proposer.on_reconnected(unreachable)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        return self.route_local([*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
+        out = [*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)]
+        return self.route_local(out + self.healing.on_wake(now_ms) if self.healing else out)
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -260,13 +285,24 @@ class ExactOwner:
             if self._spare.has_sent(request):
                 return [*self._spare.on_peer(request, reply)]
             return self._recovery.on_peer(node, request, reply, now_ms)
+        if isinstance(request, Vote) and not (isinstance(reply, Voted) and all(reply.done)):
+            self._on_not_granted(node, request, reply, now_ms)
         if self.proposer.has_sent(request):
             return self.proposer.on_peer(node, request, reply, now_ms)
         self.proposer.now_ms = max(self.proposer.now_ms, now_ms)  # the time of its own votes
+        if self.healing is not None and self.healing.has_sent(request):
+            return self.healing.on_peer(node, request, reply, now_ms)
         if isinstance(request, ListBallots | SetCutoff):
             return self.compactor.on_peer(node, request, reply)
         out = self._remover.on_peer(node, request, reply)
         return out + self.compactor.on_repaired(self._remover.take_repaired())
+
+    def _on_not_granted(self, node: bytes, request: Vote, reply: PeerResult, now_ms: int) -> None:
+        if isinstance(reply, Voted):
+            # Also if the round is over, or an owner that has restarted would refuse all later ones.
+            self.proposer.on_promised(max(reply.promised))
+        if self.healing is not None:
+            self.healing.on_unconfirmed(node, request, reply, now_ms)
 
     def route_local(self, effects: Iterable[Effect]) -> list[Effect]:
         """Process the node's messages to itself, and return the remaining effects."""

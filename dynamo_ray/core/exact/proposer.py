@@ -135,6 +135,11 @@ class Proposer:
         # A Paxos round that is waiting to retry is in both collections, and so counts twice.
         return len(self._rounds) + len(self._backoffs)
 
+    @property
+    def phases_began_ms(self) -> list[int]:
+        """The start times of the phases in which owners may still be accepting writes."""
+        return [one.began_ms for one in self._rounds.values() if one.step is PaxosPhase.ACCEPTING]
+
     def on_operate(
         self,
         to: ReplyTo,

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from operator import add
 
+from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.unions import NodeReply
@@ -48,8 +49,8 @@ class Registers:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
         self.maps = maps
         self.store: Callable[..., int] = store_registers  # or its equivalent in C
-        self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
-        """A callback that gets the partitions and keys of each change."""
+        self.observers: list[Callable[[Sequence[int], Sequence[bytes]], None]] = []
+        """Callbacks that get the partitions and keys of each change."""
         self.changed: Keys = {}
         """The keys that the garbage collector must look at again."""
         self.awaited: dict[int, dict[bytes, int]] = {}
@@ -64,6 +65,10 @@ class Registers:
         """The log position of each unsynced change: by key, or for metadata by partition."""
         self._queue: deque[tuple[int, list[int], list[bytes], list[bytes | None]]] = deque()
         self._waiting: list[tuple[int, Reply]] = []
+
+    def count(self, partition: int) -> int:
+        """Return the number of keys in a partition."""
+        return len(self.maps[partition]) - (META_KEY in self.maps[partition])
 
     def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""
@@ -92,7 +97,8 @@ class Registers:
                 self._watched[partition][key] = None
             if partition in self.awaited and key in self.awaited[partition]:
                 self.touched[partition, key] = None
-        self.on_changed(partitions, keys)
+        for observer in self.observers:
+            observer(partitions, keys)
         self._queue.append((self._position, partitions, keys, before))
         return PersistVotes(self._position, partitions, keys, states, size)
 
@@ -118,7 +124,7 @@ class Registers:
         if key in self.pending or self.is_torn:
             return False
         self.maps[partition][key], self.changed[key] = register, partition
-        self.on_changed((partition,), (key,))
+        self._on_changed(partition, key)
         return True
 
     def take_changed(self) -> Keys:
@@ -199,12 +205,11 @@ class Registers:
                     self.maps[partition].pop(key, None)
                 else:
                     self.maps[partition][key] = before
-                self.on_changed((partition,), (key,))
+                self._on_changed(partition, key)
         self.pending.clear()
         waiting, self._waiting = self._waiting, []
         return [reply for _, reply in waiting], list(touched)
 
-
-# A named function rather than a lambda, so that Registers can be copied.
-def _ignore_change(partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-    """Do nothing. This is the default callback for changes to registers."""
+    def _on_changed(self, partition: int, key: bytes) -> None:
+        for observer in self.observers:
+            observer((partition,), (key,))

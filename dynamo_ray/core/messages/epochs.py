@@ -16,12 +16,13 @@ from collections.abc import Collection
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Refused
-from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
+from dynamo_ray.core.messages.paxos import Accept, CompareRegisters, Forget, MissedWrites, Vote
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import Confirm, Reap
 from dynamo_ray.core.messages.unions import CoordinatorRequest, NodeRequest
 
 _Keyed = CoordinatorRequest | Accept | Vote | Forget  # these have a partition for each key
+_RingWide = Confirm | Reap | Range | CompareRegisters | MissedWrites
 
 ANY_EPOCH = b""
 OTHER_EPOCH = Refused(
@@ -35,7 +36,7 @@ CLOSED = Refused(
 
 
 def epoch_for(ring: Ring, message: NodeRequest) -> bytes:
-    if isinstance(message, Confirm | Reap | Range):
+    if isinstance(message, _RingWide):
         return ring.epoch
     if isinstance(message, Merge) and message.durable:
         return ANY_EPOCH
@@ -63,7 +64,7 @@ def check_epoch(
             partitions = set(partitions)
         elif not closed and partitions and ring.epoch_of(message.partitions[0]) == epoch:
             return None  # nearly every request
-    elif isinstance(message, Confirm | Reap | Range):
+    elif isinstance(message, _RingWide):
         return None if epoch == ring.epoch else OTHER_EPOCH
     else:
         partitions = (message.partition,)

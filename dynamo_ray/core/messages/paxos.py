@@ -193,3 +193,43 @@ class SetCutoff:
 @value
 class CutoffSet:
     KIND: ClassVar[int] = 93
+
+
+@value
+class CompareRegisters:
+    """A request for the digests of some partitions' exact keys (core/healing/fingerprints.py)."""
+
+    KIND: ClassVar[int] = 100
+    partitions: Sequence[int]
+    width: int  # the number of leaves; 1 gives the root
+
+
+@value
+class RegisterDigests:
+    """The reply to CompareRegisters. It covers only the first partitions if hashing takes long."""
+
+    KIND: ClassVar[int] = 101
+    digests: Sequence[bytes | None]  # None if the node lacks its votes
+    keys: Sequence[int]
+
+
+@value
+class ListRegisters:
+    """A request for the `Ballots` of the keys whose fingerprints the sender lacks."""
+
+    KIND: ClassVar[int] = 102
+    partition: int
+    leaves: bytes  # a flag for each leaf
+    known: bytes  # the sender's fingerprints in the flagged leaves
+    after: bytes  # the last key of the previous reply
+
+
+@value
+class MissedWrites:
+    """A proposer's report of writes that the recipient may lack. RegistersTransferred confirms."""
+
+    KIND: ClassVar[int] = 103
+    keys: Sequence[bytes]  # b"" for any key of the partition
+    partitions: Sequence[int]
+    ballots: Sequence[bytes]
+    sizes: Sequence[int]

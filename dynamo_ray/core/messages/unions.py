@@ -22,12 +22,16 @@ from dynamo_ray.core.messages.paxos import (
     Accept,
     Accepted,
     Ballots,
+    CompareRegisters,
     CutoffSet,
     Forget,
     Forgotten,
     ListBallots,
+    ListRegisters,
+    MissedWrites,
     RecoveredRegisters,
     RecoverRegisters,
+    RegisterDigests,
     RegistersTransferred,
     SetCutoff,
     TransferRegisters,
@@ -70,7 +74,8 @@ DataRequest = Mint | Merge | Fetch
 """A read or write of ordinary keys."""
 AcceptorRequest = Accept | Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
 """The messages that the owners of exact keys send to each other."""
-ExactRequest = AcceptorRequest | Operate | FetchExact | TransferRegisters
+HealingRequest = CompareRegisters | ListRegisters | MissedWrites
+ExactRequest = AcceptorRequest | HealingRequest | Operate | FetchExact | TransferRegisters
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
 FingerprintRequest = CompareLeaves | ListFingerprints | FetchBlock
 RepairRequest = FingerprintRequest | ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
@@ -80,7 +85,9 @@ BlockRequest = MergeBlock | RestoreFetch | RestoreMerge
 NodeRequest = DataRequest | ExactRequest | RepairRequest | BlockRequest | Copy | Scan | Range
 
 AcceptorReply = Accepted | Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
-ExactReply = AcceptorReply | ExactDone | FetchedExact | RegistersTransferred | Notices
+ExactReply = (
+    AcceptorReply | RegisterDigests | ExactDone | FetchedExact | RegistersTransferred | Notices
+)
 ComparisonReply = LeafDigests | FingerprintList | Compared | SubtreeDigests | Enumerated
 RepairReply = ComparisonReply | Confirmed | Offered | TransferCommitted
 PageReply = Copied | Scanned | Ranged

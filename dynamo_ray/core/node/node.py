@@ -14,6 +14,7 @@ from typing import Any, Never
 
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.watches import OwnerWatches
+from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import (
@@ -64,6 +65,7 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.messages.unions import (
     ExactRequest,
+    HealingRequest,
     NodeReply,
     NodeRequest,
     PeerResult,
@@ -135,6 +137,8 @@ class Node:
         self._handoff = Handoff(replica, self.limiter)
         self._resume_ms = NEVER  # when the recovery that waits for the limiter will be woken
         self.exact: ExactOwner | None = None
+        self.healer: Healer | None = None
+        self._settings = settings
         self._watches: OwnerWatches | None = None
         self._exact_out: list[Effect] = []  # effects from handlers that cannot return any
         self.source = TransferSource(replica, settings)
@@ -174,6 +178,7 @@ class Node:
 
     def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
+        self.healer = Healer(self.replica.node, exact, self._ring, self._settings, self.limiter)
         self._watches = OwnerWatches(exact.acceptor)
         self.source.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
@@ -196,6 +201,8 @@ class Node:
             self.rebuild.on_ring(placement.ring)
             self.reaper.on_ring(placement.ring)
             self._ranges.on_ring()
+            if self.healer is not None:
+                self.healer.on_ring(placement.ring)
 
     def on_rate_limits(self, repair_bytes: int, transfer_bytes: int) -> None:
         """Apply new values of the two rate limits in `Limits`."""
@@ -268,8 +275,10 @@ class Node:
     def _on_exact(
         self, to: ReplyTo, message: ExactRequest, expires_ms: int, now_ms: int
     ) -> list[Effect]:
-        if self.exact is None:  # this also refuses slot transfers that include votes
+        if self.exact is None or self.healer is None:  # this also refuses transfers of votes
             return [Reply(to, EXACT_NOT_READY)]
+        if isinstance(message, HealingRequest):
+            return [Reply(to, self.healer.answer(message, now_ms))]
         if not isinstance(message, TransferRegisters):
             refusal_if_full = self.admission.exact_refusal(message)
             return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]
@@ -448,8 +457,12 @@ class Node:
             effects += self.target.on_tick(now_ms, self.reaper.retried_ms)
         else:
             self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
-        if self.exact is not None:
+        if self.exact is not None and self.healer is not None:
             effects += self.exact.on_tick(now_ms, wall_ms, unreachable)
+            has_room = not (self.admission.memory.is_critical or self.admission.disk.is_critical)
+            earlier = self.replica.without_blocks
+            healing = self.healer.on_tick(now_ms, unreachable, earlier, has_room)
+            effects += self.exact.route_local(healing)
         if self._watches is not None:
             effects += self._watches.on_tick(now_ms)
         self.was_quiet, self._is_quiet = self._is_quiet, True
@@ -527,13 +540,19 @@ class Node:
         return out
 
     def repair_status(self) -> dict[str, Any]:
-        return {**self.rounds.status(), **self.sync.status()}
+        status = {**self.rounds.status(), **self.sync.status()}
+        if self.healer is not None:
+            status["demanded"] += self.healer.demanded
+            status["failed"] += self.healer.failed
+        return status
 
     def _dispatch_reply(
         self, node: bytes, request: NodeRequest, reply: PeerResult
     ) -> list[NodeEffect]:
         if self.exact is not None and self.exact.has_sent(request):
             return self._perform(self.exact.on_peer(node, request, reply, self._now_ms))
+        if self.healer is not None and self.healer.has_sent(request):
+            return self.on_exact_effects(self.healer.on_peer(node, request, reply, self._now_ms))
         if self.sync.has_sent(request):
             return self._perform(self._paced(self.sync.on_end(reply, self._now_ms)))
         if self.rebuild.has_sent(request):

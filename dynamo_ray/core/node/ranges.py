@@ -35,7 +35,7 @@ class RangeQueries:
     def begin_exact(self, exact: ExactOwner) -> None:
         self._exact = exact
         self._indexes[True] = KeyIndex(exact.registers.maps)
-        exact.registers.on_changed = self._indexes[True].on_changed
+        exact.registers.observers.append(self._indexes[True].on_changed)
 
     def on_request(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Effect]:
         if self._indexes[message.exact].build_step():

@@ -73,7 +73,7 @@ static PyObject *promise_ballot(const Proposer *proposer, const KeyState *own) {
         PyDict_Contains(acceptor->pending, own->partition) == 0 &&
         PyDict_Contains(acceptor->pending, own->key) == 0)
         promised = new_register(ids, tail, own->accepted, own->content);
-    /* A table maintains its own key order, so `Registers.on_changed` need not be called. */
+    /* A table maintains its own key order, so `Registers.observers` need not be called. */
     if (promised == NULL || PyDict_SetItem(acceptor->changed, own->key, own->partition) ||
         PyObject_SetItem(own->map, own->key, promised))
         Py_CLEAR(ballot);

@@ -1,4 +1,5 @@
 /* The fingerprints of a table's keys, as in core/replica/fingerprints.py. */
+#include "exact/acceptor.h"
 #include "functions.h"
 #include "hash/hashes.h"
 #include "table/table.h"
@@ -44,6 +45,22 @@ static void write_input(Buffer *out, const Block *block) {
     append_bytes(out, block_key(block));
 }
 
+/* Append a register's accepted ballot and its key, as core/healing/fingerprints.py does. */
+static void write_register_input(Buffer *out, const Block *block) {
+    StateView view;
+    read_state(block, &view);
+    Slice key = block_key(block), promised, accepted;
+    Slice rest = {view.head, view.head == view.unpacked ? view.head_size : state_size(&view)};
+    if (key.size && take_ballot(&rest, &promised) && take_ballot(&rest, &accepted))
+        append_bytes(out, accepted);
+    append_bytes(out, key);
+}
+
+PyObject *table_hold_registers(PyObject *self, PyObject *Py_UNUSED(unused)) {
+    ((Table *)self)->has_registers = true;
+    Py_RETURN_NONE;
+}
+
 /* Compute the fingerprints at up to HASH_LANES places. Does nothing if `input` cannot grow. */
 static void hash_places(Table *table, const uint32_t *places, size_t count, Buffer *input) {
     Message messages[HASH_LANES] = {0};
@@ -51,7 +68,8 @@ static void hash_places(Table *table, const uint32_t *places, size_t count, Buff
     size_t ends[HASH_LANES + 1] = {0};
     input->size = 0;
     for (size_t i = 0; i < count; i++) {
-        write_input(input, table->blocks[places[i]]);
+        if (table->has_registers) write_register_input(input, table->blocks[places[i]]);
+        else write_input(input, table->blocks[places[i]]);
         ends[i + 1] = input->size;
     }
     if (reserve(input, 1) == NULL) return;

@@ -365,6 +365,8 @@ static PyMethodDef table_methods[] = {
     {"garbage", table_garbage, METH_VARARGS,
      "garbage(end, count, *due): look at `count` keys below the position `end`, which is -1 at "
      "first. Return the next `end`, 0 after the last key, and the fields of a Garbage."},
+    {"hold_registers", table_hold_registers, METH_NOARGS,
+     "Hash the states as Paxos registers. Call this before any fingerprint is computed."},
     {"refresh", table_refresh, METH_VARARGS,
      "refresh(keys, bytes): hash about so many changed keys. Return whether none is left."},
     {"digests", table_digests, METH_O, "Return the leaves of the hash tree of the given width."},

@@ -19,6 +19,7 @@ typedef struct {
     uint32_t compactions;          /* counts compactions, so that iterators can detect them */
     uint32_t tombstones, expiring; /* keys without a value; keys whose values all have an expiry */
     uint8_t bits;                  /* the index has 1 << bits cells, or none if `bits` is 0 */
+    bool has_registers;            /* the states are Paxos registers of exact keys */
     size_t content, memory;        /* total size of keys and states; memory used by blocks */
     size_t tombstone_memory;       /* the part of `memory` for keys without a value */
     struct Run **runs;             /* the sorted index for range queries (order.h) */

@@ -92,7 +92,9 @@ class ExactKeyDriver:
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
         live = self._census.count(wall_ms()).status()
-        return {"exact": {**self._registers.status(), **live, "without_votes": without}}
+        healer = self._log.node.healer
+        healing = healer.status() if healer is not None else {"unhealed": 0, "healed": 0}
+        return {"exact": {**self._registers.status(), **live, **healing, "without_votes": without}}
 
     def _on_synced(self, position: int) -> None:
         self.blocks_view_save, self._synced = False, position

@@ -225,6 +225,8 @@ class NodeServer(Member):
             reply_to(connection, call, Refused.KIND, to_fields(refused))
             return
         wanted = range(q) if partition < 0 else (partition,)
+        if self.node.healer is not None:
+            self.node.healer.on_demand(wanted)
         skipped = self.node.rounds.on_demand(wanted, self._unreachable())
         status = {**self.node.repair_status(), "left_out": sorted(map(self._name, skipped))}
         if accepts_loss and self.node.exact is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, get_args
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
@@ -24,6 +24,7 @@ from dynamo_ray.core.messages.paxos import (
     Vote,
 )
 from dynamo_ray.core.messages.ranges import ClientRange, Range
+from dynamo_ray.core.messages.unions import HealingRequest
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.server.member import Member, reply_to
@@ -46,6 +47,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
     Accept.KIND: Level.BULK_ROUNDS,
     BOOKMARKS: Level.EARLY_REMOVAL,
+    **{one.KIND: Level.BLOCKS for one in get_args(HealingRequest)},
     **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal

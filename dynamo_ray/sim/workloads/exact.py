@@ -18,6 +18,7 @@ from dynamo_ray.errors import (
     NotANumberError,
     OperationTimeoutError,
 )
+from dynamo_ray.sim.checkers.healed import check_healing
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
@@ -271,6 +272,11 @@ class ExactWorkload:
             if not self._wait_for(lambda: not cluster.lost_votes() and cluster.has_votes()):
                 text = f"some owners still cannot vote {SETTLE_S:g} s after `accept-loss`"
                 history.failures.append(text)
+        acknowledged = {
+            key: {(x.version, x.kind is not Kind.DELETE) for x in calls if x.is_done}
+            for key, calls in history.of.items()
+        }
+        history.failures += check_healing(cluster, acknowledged, SETTLE_S)
         reader = ExactWorker(cluster, "exact reader", history)
         reader.timeout_s, reader.repeats = 1.5, 4
         reader.start(self._probe_keys(reader))

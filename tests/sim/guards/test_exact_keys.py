@@ -18,6 +18,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
@@ -165,6 +166,47 @@ GUARDS = (
 @pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_history_is_not_linearizable_if_a_safeguard_is_removed(guard: Guard, first_seed) -> None:
+    guard.check(first_seed)
+
+
+def without(method: str) -> Any:
+    return lambda patch: patch.setattr(Healer, method, lambda *_: [])
+
+
+HEALING_GUARDS = (
+    Guard(
+        "",
+        "a proposer tells a returning owner that it was left out",
+        without("_shared_with"),
+        replace(HOT, exact_keys=8, think_us=100 * MS),
+        lambda roles: [Fault("split", roles[2], at_us=MS, for_us=9000 * MS)],
+        says="disagree",
+    ),
+    Guard(
+        "",
+        "a proposer tells an owner which writes it has refused",
+        without("on_unconfirmed"),
+        replace(HOT, exact_keys=4),
+        lambda roles: [Fault("crowded", roles[2], other="all memory", at_us=MS, for_us=9000 * MS)],
+        says="disagree",
+    ),
+    Guard(
+        "",
+        "a node compares its exact keys after its start",
+        without("_suspect"),
+        replace(HOT, exact_keys=4, operations=5),
+        lambda roles: [
+            Fault("crash", role, at_us=at * MS, for_us=9000 * MS)
+            for role, at in zip(roles, (150, 150, 1), strict=False)
+        ],
+        says="disagree",
+    ),
+)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("guard", HEALING_GUARDS, ids=str)
+def test_owners_disagree_if_a_reason_to_heal_is_ignored(guard: Guard, first_seed) -> None:
     guard.check(first_seed)
 
 
