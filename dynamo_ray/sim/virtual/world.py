@@ -148,6 +148,8 @@ class World:
                 and not hasattr(callback, "is_served_inline")
             ):
                 process.end_inline_serving()
+                if entry.callback is None:  # that has cancelled this timer
+                    return
             if entry.context is None:
                 callback(*entry.args)
             else:
