@@ -106,6 +106,7 @@ def _for_exact_writes() -> dict[str, float]:
         "ID_CLIENT_SIZE": content.CLIENT.stop - content.CLIENT.start,
         "ID_RETENTION_MS": content.ID_RETENTION_MS,
         "MAX_AHEAD_MS": content.MAX_AHEAD_MS,
+        "VERSION_GAP": content.VERSION_GAP,
         "MAX_DRIFT": content.MAX_DRIFT,
         "IF_PRESENT": exact.IF_PRESENT,
         "IF_INTEGER": exact.IF_INTEGER,

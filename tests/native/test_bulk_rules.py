@@ -38,7 +38,7 @@ def successes(case: Case) -> list[tuple[Any, bool]]:
     return [(case.message.kinds[one[0]], one[7] is None) for one in case.expected.answer]
 
 
-@pytest.mark.parametrize("count", [1000, pytest.param(len(SEEDS), marks=pytest.mark.extended)])
+@pytest.mark.parametrize("count", [1400, pytest.param(len(SEEDS), marks=pytest.mark.extended)])
 def test_c_and_python_agree_on_random_valid_and_damaged_input(count: int) -> None:
     for seed in SEEDS[:count]:
         assert difference(module(), case_of(seed)) is None, seed
@@ -145,11 +145,12 @@ def test_simulations_with_faults_run_identically_with_paxos_in_c_and_in_python(
     monkeypatch.setattr(content, "ID_RETENTION_MS", world.ID_RETENTION_MS)
     monkeypatch.setattr(world.World, "has_bulk_rounds", lambda self: True)
     library = Mock(wraps=build_rules(tmp_path))
-    expected = list(map(run, range(24)))
+    seeds = [*range(24), 74, 86, 116]  # the last ones expire values in bulk rounds
+    expected = list(map(run, seeds))
     monkeypatch.setattr(bulk, "BulkRules", lambda: CompiledBulkRules(library))
     monkeypatch.setattr(removal, "GarbageRules", lambda: CompiledGarbageRules(library))
     monkeypatch.setattr("dynamo_ray.core.exact.acceptor.Timers", library.Timers)
-    for seed, in_python in enumerate(expected):
+    for seed, in_python in zip(seeds, expected, strict=True):
         assert run(seed) == in_python, seed
     assert library.accept_all.call_count > 200
     assert library.propose_tombstones.called and library.all_removable.called

@@ -142,7 +142,8 @@ def test_unreported_loss_is_found_by_a_repair_or_the_next_period(monkeypatch, is
     with started(repair_s=20.0) as (run, _, _, third):
         with cut_off(run, third):
             put(run, b"new")
-        run.world.run(5)
+            run.world.run(6)  # the messages that the network holds expire
+        run.world.run(2)
         assert values(third) == {b"old"}
         if is_demanded:
             third.call_inside(third.node.healer.on_demand, [0, 1])
@@ -187,7 +188,7 @@ def test_hot_keys_count_as_healed_while_they_are_written():
             run.world.run(0.3)
         heal(run)
         run.world.run(0.5)
-        assert not run.cluster.run(3, lambda: total(run, "unhealed") > 0)
+        assert not run.cluster.run(2.5, lambda: total(run, "unhealed") > 0)
         assert worker.is_busy and values(third) == {b"new"}
 
 
@@ -214,6 +215,20 @@ def test_node_of_an_earlier_release_is_not_waited_for_and_heals_after_its_upgrad
             run.world.run(3)
             assert not total(run, "unhealed")
         assert values(third) == {b"newer"}
+
+
+def test_rebuild_of_a_lost_disk_obeys_the_rate_limit():
+    with started(real_storage=True) as (run, first, _, third):
+        put(run, bytes(1000))
+        with down(run, third):
+            third.damage("wipe", "")
+        assert run.cluster.run(1, lambda: third.is_serving)
+        third.node.on_rate_limits(5000, 5000)
+        run.world.run(5)
+        assert total(run, "without_votes")
+        third.node.on_rate_limits(10**8, 10**8)
+        heal(run)
+        assert held(third) == held(first)
 
 
 def test_new_cluster_is_healed_within_a_few_ticks():

@@ -6,7 +6,7 @@
    It is skipped if N = 1 or an operator has accepted data loss.
 3. It copies each key's Paxos state from enough other owners to overlap with every majority. Each
    stores the new id before replying, so that delayed votes of the lost node no longer count.
-4. It logs the state and starts to vote.
+4. It logs the state, a page at a time, and then starts to vote.
 
 If too many other owners have lost their state too, recovery waits until an operator accepts the
 data loss, and then merges what remains. With N = 1 it needs no operator, and uses any backup that
@@ -27,8 +27,10 @@ from dynamo_ray.core.exact.ballots import (
     accepted_in,
     acceptor_id_of,
     decode_register,
+    encode_register,
     make_ballot,
     merged_acceptor_ids,
+    split_register,
     with_new_acceptor_id,
 )
 from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
@@ -39,15 +41,18 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
+from dynamo_ray.core.exact.recovery_pace import RecoveryPace
+from dynamo_ray.core.exact.registers import PAGE_KEYS, Row
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Send
+from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Wake
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
+POLL_MS = 2
 STALL_MS = 5000  # a recovery that gets no page for this long is dropped if another one waits
 # A dropped recovery must copy all keys again, so it may not displace another one for this long.
 STALLED_PAUSE_MS = 300_000
@@ -74,6 +79,8 @@ class Recovery:
         """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
+        self.unlogged: list[bytes] | None = None
+        """The keys that remain to be logged, once all have been copied."""
         self.meta: PartitionMeta | None = None
         self._with_cutoff: list[tuple[bytes, Page, bytes]] = []  # `after`, page and cutoff
         self._first_cutoffs: dict[bytes, bytes] = {}
@@ -102,6 +109,8 @@ class Recovery:
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
+            if held == register:
+                continue
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
                 self.registers[key] = register
         meta = decode_meta(page.meta)
@@ -142,6 +151,9 @@ class VoteRecovery:
         """By slot and generation, the acceptor id of the last recovery that finished."""
         self._stalled_ms: dict[int, int] = {}  # by partition, when its recovery was dropped
         self._id = b""
+        self._poll_ms = 0
+        self.pace = RecoveryPace()
+        self._logging: tuple[int, int] | None = None  # a page's log position, and its time
         self._accepts_loss: set[int] = set()
 
     @property
@@ -183,6 +195,7 @@ class VoteRecovery:
         if not self._id:
             return []
         self.drop_ended()
+        self.pace.unreachable = unreachable
         out: list[Effect] = []
         waiting = sorted(
             (self._lacks_sources(one, unreachable), self._stalled_ms.get(one, 0), one)
@@ -197,11 +210,60 @@ class VoteRecovery:
         for partition, recovery in list(self._recoveries.items()):
             if self._has_all_that_remains(partition, recovery):
                 out.append(self._recover_with_loss(partition, recovery))
+            elif recovery.unlogged is not None:
+                recovery.advanced_ms = now_ms  # it needs no other node, so it is not stalled
             elif now_ms - recovery.since_ms > RETRY_MS:
                 recovery.since_ms = now_ms
                 recovery.lacked_sources = self._lacks_sources(partition, unreachable)
-                out += self._request_from_others(partition, recovery, unreachable)
+                self._request_from_others(partition, recovery, unreachable)
+        return out + self.advance(now_ms)
+
+    def advance(self, now_ms: int) -> list[Effect]:
+        """Request and log the next pages, as far as the rate limiter allows."""
+        out = self.pace.release(now_ms, self._is_open)
+        if self._logging is not None and self._acceptor.registers.is_synced(self._logging[0]):
+            self.pace.spend(0, now_ms - self._logging[1], now_ms)
+            self._logging = None
+        for partition, recovery in list(self._recoveries.items()):
+            if (
+                recovery.unlogged is not None
+                and not self._logging
+                and self.pace.allows(now_ms, out)
+            ):
+                out += self._log_page(partition, recovery, now_ms)
+        if self._logging is not None and self._poll_ms <= now_ms:  # C code may handle the fsync
+            self._poll_ms = now_ms + POLL_MS
+            out.append(Wake(POLL_MS + 1))  # a timer may fire early
         return out
+
+    def on_failed(self) -> None:
+        """Give up the recoveries whose logged pages may have been rolled back."""
+        self._recoveries = {p: one for p, one in self._recoveries.items() if one.unlogged is None}
+
+    def _is_open(self, node: bytes, request: RecoverRegisters) -> bool:
+        recovery = self._recoveries.get(request.partition)
+        return recovery is not None and recovery.open_requests.get(node) is request
+
+    def _has_new_ids(self, partition: int, recovery: Recovery) -> bool:
+        known = self._acceptor.meta(partition).acceptor_ids
+        return merged_acceptor_ids(recovery.acceptor_ids, known) != recovery.acceptor_ids
+
+    def _log_page(self, partition: int, recovery: Recovery, now_ms: int) -> list[PersistVotes]:
+        acceptor, unlogged = self._acceptor, recovery.unlogged
+        if self._has_new_ids(partition, recovery):
+            del self._recoveries[partition]
+            return []
+        if not unlogged:
+            return [self._begin_voting(partition, recovery)]
+        # The metadata says that the votes are incomplete, in case the node restarts now.
+        rows, size = [acceptor.store(partition, acceptor.meta(partition))], 0
+        while unlogged and len(rows) <= PAGE_KEYS and size <= self._page_bytes:
+            register = recovery.registers[key := unlogged.pop()]
+            rows.append(_recovered_row(partition, key, register))
+            size += len(register)
+        record = acceptor.registers.put(rows)
+        self._logging = record.position, now_ms
+        return [record]
 
     def _lacks_sources(self, partition: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether a recovery cannot finish without a node that is unreachable."""
@@ -222,16 +284,19 @@ class VoteRecovery:
     def on_peer(
         self, node: bytes, request: RecoverRegisters, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
-        partition, recovery = request.partition, self._recoveries.get(request.partition)
-        if recovery is None or recovery.open_requests.get(node) is not request:
-            return []
+        self.pace.on_reply(node, request, reply, now_ms)
+        out = self._on_page(node, request, reply, now_ms) if self._is_open(node, request) else []
+        return out + self.advance(now_ms)
+
+    def _on_page(
+        self, node: bytes, request: RecoverRegisters, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
+        partition, recovery = request.partition, self._recoveries[request.partition]
         del recovery.open_requests[node]
         if not isinstance(reply, Page) or not is_valid_page(reply.registers, reply.meta):
             return []
         rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
-        known = self._acceptor.meta(partition).acceptor_ids
-        has_new_ids = merged_acceptor_ids(recovery.acceptor_ids, known) != recovery.acceptor_ids
-        if reply.acceptor_ids or has_new_ids:
+        if reply.acceptor_ids or self._has_new_ids(partition, recovery):
             del self._recoveries[partition]
             return [self._acceptor.registers.put(rows)] if rows else []
         if self._ring.copies == 1:
@@ -241,12 +306,22 @@ class VoteRecovery:
         recovery.since_ms = recovery.advanced_ms = now_ms
         if not reply.last:
             recovery.after[node] = reply.keys[-1]
-            return self._request(partition, recovery, node)
+            self._request(partition, recovery, node)
+            return []
         recovery.copied.add(node)
         if self._has_all_that_remains(partition, recovery):
             return [self._recover_with_loss(partition, recovery)]
         is_enough = not self._may_lose(partition) and len(recovery.copied) >= self.needed
-        return [self._begin_voting(partition, recovery)] if is_enough else []
+        return self._on_copied(partition, recovery) if is_enough else []
+
+    def _on_copied(self, partition: int, recovery: Recovery) -> list[Effect]:
+        # The complete votes of an earlier acceptor id must be replaced in one record.
+        if len(recovery.registers) <= PAGE_KEYS or self._acceptor.meta(partition).voting_as:
+            return [self._begin_voting(partition, recovery)]
+        recovery.drop_removed()
+        recovery.open_requests.clear()
+        recovery.unlogged = list(recovery.registers)
+        return []
 
     def _may_lose(self, partition: int) -> bool:
         return self._ring.copies == 1 or partition in self._accepts_loss
@@ -288,14 +363,14 @@ class VoteRecovery:
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
         stored = self._acceptor.registers.maps[partition]
         keys, registers, size = list[bytes](), list[bytes](), 0
-        for key in sorted(key for key in stored if key > after and key != META_KEY):
+        for key in self._acceptor.registers.keys_after(partition, after, PAGE_KEYS):
             if size > self._page_bytes:
                 return keys, registers, False
             register = stored[key]
             keys.append(key)
             registers.append(register)
             size += len(key) + len(register)
-        return keys, registers, True
+        return keys, registers, len(keys) < PAGE_KEYS
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Effect]:
         assert partition not in self._acceptor.voting
@@ -318,24 +393,24 @@ class VoteRecovery:
         if self._has_all_that_remains(partition, recovery):
             yield self._recover_with_loss(partition, recovery)
         else:
-            yield from self._request_from_others(partition, recovery, frozenset())
+            self._request_from_others(partition, recovery, frozenset())
 
     def _request_from_others(
         self, partition: int, recovery: Recovery, unreachable: frozenset[bytes]
-    ) -> Iterator[Effect]:
+    ) -> None:
         # Pending requests are not repeated, because they time out by themselves.
         skipped = {*recovery.copied, *recovery.open_requests, *unreachable}
         for node in self._sources(partition):
             if node not in skipped:
-                yield from self._request(partition, recovery, node)
+                self._request(partition, recovery, node)
 
-    def _request(self, partition: int, recovery: Recovery, node: bytes) -> list[Effect]:
+    def _request(self, partition: int, recovery: Recovery, node: bytes) -> None:
         assert node != self._me and node not in recovery.open_requests
         after, accepts_loss = recovery.after.get(node, b""), self._may_lose(partition)
         recovery.open_requests[node] = request = RecoverRegisters(
             partition, recovery.acceptor_ids, after, accepts_loss
         )
-        return [Send(node, request)]
+        self.pace.add(node, request)
 
     def _recover_with_loss(self, partition: int, recovery: Recovery) -> PersistVotes:
         """Rebuild a partition's Paxos state from the surviving copies, which may lack writes."""
@@ -375,11 +450,15 @@ class VoteRecovery:
         meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)
         recovery.drop_removed()
         rows = acceptor.deletions(partition, keep=recovery.registers)
-        for key, register in recovery.registers.items():
-            _, accepted, content = decode_register(register)
-            rows.append((partition, key, Register(accepted, accepted, content).to_bytes()))
+        if recovery.unlogged is None:
+            rows += [_recovered_row(partition, *one) for one in recovery.registers.items()]
         rows.append(acceptor.store(partition, meta))
         del self._recoveries[partition]
         self._accepts_loss.discard(partition)
         self._begun.pop(partition, None)  # a later recovery must take a new acceptor id
         return acceptor.registers.put(rows)
+
+
+def _recovered_row(partition: int, key: bytes, register: bytes) -> Row:
+    _, accepted, content = split_register(register)
+    return partition, key, encode_register(accepted, accepted, content)

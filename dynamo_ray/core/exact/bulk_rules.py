@@ -48,7 +48,7 @@ from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 OVERWRITES = frozenset({Kind.PUT, Kind.SET, Kind.DELETE})
-BULK_KINDS = OVERWRITES | {Kind.ADD, Kind.EXPIRE, Kind.RENEW, Kind.GET}
+BULK_KINDS = OVERWRITES | {Kind.ADD, Kind.EXPIRE, Kind.RENEW, Kind.RESTORE, Kind.GET}
 MAX_BULK_IDS = 64  # a key with more stored ids is busy, and gains more from sharing its rounds
 Prepared = tuple[bytes, bytes]  # the ballot promised for a key's next write, and that of its last
 # A write in a bulk round: its row in the request, the key's place and Prepared; the key, partition,

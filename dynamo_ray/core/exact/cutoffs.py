@@ -16,6 +16,7 @@ from dynamo_ray.core.exact.ballots import NO_NODE_ID, accepted_in, has_acceptor_
 from dynamo_ray.core.exact.compaction import Compaction, Step
 from dynamo_ray.core.exact.metadata import META_KEY, decode_watermark
 from dynamo_ray.core.exact.proposer import Proposer
+from dynamo_ray.core.exact.registers import PAGE_KEYS
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
@@ -133,13 +134,16 @@ class Compactor:
         stored = self._acceptor.registers.maps[request.partition]
         watermark = self._acceptor.meta(request.partition).watermark.to_bytes()
         keys, ballots, size = list[bytes](), list[bytes](), 0
-        for key in sorted(key for key in stored if key > request.after):
-            if size > self._page_bytes:
-                return Ballots(keys, ballots, watermark, False)
-            if ballot := accepted_in(stored[key]):
-                keys.append(key)
-                ballots.append(ballot)
-                size += len(key) + len(ballot)
+        after, keys_after = request.after, self._acceptor.registers.keys_after
+        while page := keys_after(request.partition, after, PAGE_KEYS):
+            after = page[-1]
+            for key in page:
+                if size > self._page_bytes:
+                    return Ballots(keys, ballots, watermark, False)
+                if ballot := accepted_in(stored[key]):
+                    keys.append(key)
+                    ballots.append(ballot)
+                    size += len(key) + len(ballot)
         return Ballots(keys, ballots, watermark, True)
 
     def _set_cutoff(self, request: SetCutoff) -> list[Row]:

@@ -19,6 +19,7 @@ from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.gc_rules import GarbageRules
+from dynamo_ray.core.exact.recovery_pace import Limiter
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
@@ -135,6 +136,9 @@ class ExactOwner:
         self.acceptor.timers.copy_to(timers)
         self.proposer.rules, self._remover.rules, self.acceptor.timers = bulk, garbage, timers
 
+    def use_limiter(self, limiter: Limiter) -> None:
+        self._recovery.pace.limiter = limiter
+
     def is_old_tombstone(self, content: bytes) -> bool:
         return self._remover.is_old(content)
 
@@ -232,6 +236,7 @@ class ExactOwner:
         waited, touched = self.registers.on_failed(cut_back)
         self._founded_at = None
         self.acceptor.on_failed(touched)
+        self._recovery.on_failed()
         # Unless the log was truncated, a restart may still find these records, so a refusal could
         # be wrong. Other nodes get no reply instead, as if the disk were slow.
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
@@ -254,6 +259,7 @@ class ExactOwner:
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         out = [*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)]
+        out += self._recovery.advance(now_ms)
         return self.route_local(out + self.healing.on_wake(now_ms) if self.healing else out)
 
     def _record_founding(self) -> list[PersistVotes]:

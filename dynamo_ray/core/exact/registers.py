@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from heapq import nsmallest
 from operator import add
 
 from dynamo_ray.core.exact.metadata import META_KEY
@@ -16,6 +17,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.unions import NodeReply
 
 ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
+PAGE_KEYS = 1000  # a few milliseconds of work
 KeyRef = tuple[int, bytes]  # partition and key
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
 Keys = dict[bytes, int]  # an ordered set of keys, each with its partition
@@ -51,6 +53,8 @@ class Registers:
         self.store: Callable[..., int] = store_registers  # or its equivalent in C
         self.observers: list[Callable[[Sequence[int], Sequence[bytes]], None]] = []
         """Callbacks that get the partitions and keys of each change."""
+        self.keys_after: Callable[[int, bytes, int], list[bytes]] = self._scan_keys_after
+        """Return a partition's next keys in order. A node replaces this with its sorted index."""
         self.changed: Keys = {}
         """The keys that the garbage collector must look at again."""
         self.awaited: dict[int, dict[bytes, int]] = {}
@@ -69,6 +73,13 @@ class Registers:
     def count(self, partition: int) -> int:
         """Return the number of keys in a partition."""
         return len(self.maps[partition]) - (META_KEY in self.maps[partition])
+
+    def _scan_keys_after(self, partition: int, after: bytes, most: int) -> list[bytes]:
+        return nsmallest(most, (key for key in self.maps[partition] if key > after))
+
+    def is_synced(self, position: int) -> bool:
+        """Return whether the record at `position` has been fsynced or rolled back."""
+        return not self._queue or self._queue[0][0] > position
 
     def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""

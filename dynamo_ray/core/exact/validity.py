@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dynamo_ray.core.exact.ballots import (
     ACCEPTOR_ID_BYTES,
     BALLOT_TAIL_BYTES,
-    encode_register,
+    LENGTH,
     split_register,
 )
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
@@ -109,7 +109,7 @@ def _is_valid_listing(page: Ballots, ids: bytes) -> bool:
 def _is_valid_content(content: bytes) -> bool:
     if len(content) < HEAD.size:
         return False
-    flags, *_, count = HEAD.unpack_from(content)
+    flags, _, _, _, _, count = HEAD.unpack_from(content)
     end: int = HEAD.size + count * ENTRY.size
     if not flags:
         return len(content) == end
@@ -118,7 +118,7 @@ def _is_valid_content(content: bytes) -> bool:
 
 def _is_valid_register(register: bytes) -> bool:
     promised, accepted, content = split_register(register)
-    is_whole = encode_register(promised, accepted, content) == register
+    is_whole = LENGTH.unpack_from(register, LENGTH.size + len(promised))[0] == len(accepted)
     return is_whole and _fits(accepted, content)
 
 

@@ -6,6 +6,8 @@ sends the remaining changes and the partition's metadata. It votes again only if
 
 from __future__ import annotations
 
+from itertools import islice
+
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.metadata import (
     COMMITTED,
@@ -21,6 +23,7 @@ from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegiste
 from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100
+MAX_PAGE_KEYS = 4096
 KEEPS_SPARE = Refused(
     Code.NOT_READY,
     "this node keeps a backup of the partition's exact keys until their owner has them all;"
@@ -49,7 +52,7 @@ class VoteTransfer:
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
-        for key in list(self._left):
+        for key in list(islice(self._left, MAX_PAGE_KEYS)):
             if size > self._page_bytes:
                 break
             del self._left[key]

@@ -196,7 +196,7 @@ class Healer:
         # An owner that is told while the round still runs may find the write nowhere.
         end_ms = min(self._proposer.phases_began_ms, default=now_ms)
         for send in list(self._reports.send(end_ms, self._away)):
-            if send.node == self._me and isinstance(send.message, MissedWrites):
+            if send.node == self._me:
                 self._reports.on_reply(self._me, self.answer(send.message, now_ms))
             else:
                 out.append(send)

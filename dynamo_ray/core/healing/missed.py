@@ -81,7 +81,7 @@ class Reports:
         self._max_bytes = max_bytes
         self._open: dict[bytes, tuple[list[tuple[KeyRef, Miss]], int]] = {}
 
-    def send(self, end_ms: int, away: frozenset[bytes]) -> Iterator[Send]:
+    def send(self, end_ms: int, away: frozenset[bytes]) -> Iterator[Send[MissedWrites]]:
         """Report the misses from before `end_ms`."""
         for node, misses in self.to.items():
             is_free = node not in away and node not in self._open

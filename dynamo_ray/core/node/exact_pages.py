@@ -10,8 +10,6 @@ is flagged incomplete if the node is a recovering acceptor, and so may be missin
 
 from __future__ import annotations
 
-from heapq import nsmallest
-
 from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
 from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -25,7 +23,7 @@ PAGE_KEYS = 1000
 
 def page(owner: ExactOwner, to: ReplyTo, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
-    keys = nsmallest(PAGE_KEYS, (key for key in held if key > request.after))
+    keys = registers.keys_after(request.partition, request.after, PAGE_KEYS)
     summaries = [summary_of(held[key]).to_bytes() for key in keys]
     is_complete = has_all_votes(owner, request.partition)
     return registers.reply_after_all(to, Copied(keys, summaries, PAGE_KEYS, is_complete))

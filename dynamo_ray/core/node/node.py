@@ -178,6 +178,7 @@ class Node:
 
     def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
+        exact.use_limiter(self.limiter)
         self.healer = Healer(self.replica.node, exact, self._ring, self._settings, self.limiter)
         self._watches = OwnerWatches(exact.acceptor)
         self.source.begin_votes(exact.acceptor)

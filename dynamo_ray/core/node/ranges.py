@@ -35,6 +35,7 @@ class RangeQueries:
     def begin_exact(self, exact: ExactOwner) -> None:
         self._exact = exact
         self._indexes[True] = KeyIndex(exact.registers.maps)
+        exact.registers.keys_after = self._indexes[True].keys_after
         exact.registers.observers.append(self._indexes[True].on_changed)
 
     def on_request(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Effect]:

@@ -146,17 +146,32 @@ static bool sum_of(Slice held, Slice given, int64_t *sum) {
     return !__builtin_sub_overflow(totals[0], totals[1], sum) && *sum != INT64_MIN;
 }
 
+/* Take the value from a backup, unless the key has reached the backup's version again. */
+static bool restore(const Content *before, const Write *write, Content *after) {
+    int64_t saved = write->has_condition ? write->condition : 0;
+    bool has_history = before->value.ptr != NULL || before->done.size > 0;
+    if (has_history && (saved < 0 || before->version >= (uint64_t)saved)) return false;
+    if (saved > -(int64_t)VERSION_GAP)
+        after->version = Py_MAX(after->version, (uint64_t)saved + VERSION_GAP);
+    after->value = write->value;
+    return true;
+}
+
 bool apply_write(const Content *before, const Write *write, Written *written) {
     Content *after = &written->content;
     int64_t sum = INT64_MIN; /* NO_SUM */
     if (before->done.size >= sizeof written->done) return false;
     if (may_be_duplicate(before, write->id.ptr)) return false;
-    if (write->has_condition && !is_met(write->condition, before)) return false;
+    bool is_conditional = write->has_condition && write->kind != EXACT_RESTORE;
+    if (is_conditional && !is_met(write->condition, before)) return false;
     *after = tombstone_after(before);
     switch (write->kind) {
         case EXACT_DELETE: break;
         case EXACT_PUT:
         case EXACT_SET: after->value = write->value; break;
+        case EXACT_RESTORE:
+            if (!restore(before, write, after)) return false;
+            break;
         case EXACT_EXPIRE:
         case EXACT_RENEW:
             if (before->value.ptr == NULL) return false;

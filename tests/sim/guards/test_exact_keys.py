@@ -179,15 +179,17 @@ HEALING_GUARDS = (
         "a proposer tells a returning owner that it was left out",
         without("_shared_with"),
         replace(HOT, exact_keys=8, think_us=100 * MS),
-        lambda roles: [Fault("split", roles[2], at_us=MS, for_us=9000 * MS)],
+        lambda roles: [Fault("split", roles[2], at_us=500 * MS, for_us=9000 * MS)],
         says="disagree",
     ),
     Guard(
         "",
         "a proposer tells an owner which writes it has refused",
         without("on_unconfirmed"),
-        replace(HOT, exact_keys=4),
-        lambda roles: [Fault("crowded", roles[2], other="all memory", at_us=MS, for_us=9000 * MS)],
+        replace(HOT, exact_keys=4, think_us=100 * MS),
+        lambda roles: [
+            Fault("crowded", roles[2], other="all memory", at_us=500 * MS, for_us=9000 * MS)
+        ],
         says="disagree",
     ),
     Guard(
