@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.admin.repair import repair
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.healing import missed
@@ -17,6 +18,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
+from dynamo_ray.wire.keys import client_credentials, client_token
 from tests.sim.test_compaction import play
 
 PLAN = Plan(nodes=3, partitions=2, clients=0, timeout_ms=2000, native=True, inline_serving=True)
@@ -35,6 +37,17 @@ def started(**changes):
 
 def put(run, value, keys=KEYS):
     play(run, lambda exact: exact.put_many(dict.fromkeys(keys, value), timeout_s=2))
+
+
+def run_repair(run):
+    worker = Worker(run.cluster, "operator")
+    credentials = client_credentials(client_token(run.cluster.secret))
+
+    async def work():
+        await repair(worker.client.session, credentials)
+
+    worker.start(work())
+    assert run.cluster.run(3, lambda: not worker.is_busy) and worker.error() is None
 
 
 def held(host, keys=KEYS):
@@ -146,8 +159,7 @@ def test_unreported_loss_is_found_by_a_repair_or_the_next_period(monkeypatch, is
         run.world.run(2)
         assert values(third) == {b"old"}
         if is_demanded:
-            third.call_inside(third.node.healer.on_demand, [0, 1])
-            assert run.cluster.run(2, lambda: not third.node.repair_status()["demanded"])
+            run_repair(run)
         else:
             run.world.run(15)
         assert values(third) == {b"new"} and not third.node.repair_status()["failed"]
