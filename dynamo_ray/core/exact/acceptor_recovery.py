@@ -79,6 +79,7 @@ class Recovery:
         """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
+        self._holders: dict[bytes, int] = {}  # how many owners sent a key's latest ballot
         self.unlogged: list[bytes] | None = None
         """The keys that remain to be logged, once all have been copied."""
         self.meta: PartitionMeta | None = None
@@ -109,10 +110,11 @@ class Recovery:
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
-            if held == register:
-                continue
-            if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
-                self.registers[key] = register
+            latest = accepted_in(held) if held is not None else NO_BALLOT
+            if (accepted := latest if held == register else accepted_in(register)) > latest:
+                self.registers[key], self._holders[key] = register, 1
+            elif accepted == latest and held is not None:
+                self._holders[key] += 1
         meta = decode_meta(page.meta)
         before = self.meta or PartitionMeta(self.acceptor_ids)
         # A node that has lost votes may lack a register for another reason than a compaction.
@@ -124,6 +126,16 @@ class Recovery:
         first = self._first_cutoffs.setdefault(node, cutoff)
         cutoff = max(first, before.cutoff) if page.last else before.cutoff
         self.meta = meta._replace(watermark=watermark, cutoff=cutoff)
+
+    def propose_disputed(self, needed: int, ballot: bytes) -> None:
+        """Give `ballot` to the values from before it that fewer than `needed` owners have sent."""
+        # A vote under the old ballot could break a lost promise, and complete a majority although
+        # an owner that was not read has a later value. The copying was a prepare for `ballot`.
+        for key, count in self._holders.items():
+            if count < needed and key in self.registers:
+                _, accepted, content = split_register(self.registers[key])
+                if accepted < ballot:
+                    self.registers[key] = encode_register(ballot, ballot, content)
 
     def drop_removed(self) -> None:
         """Drop the recovered keys that another owner has deleted, so that they are not revived."""
@@ -315,10 +327,12 @@ class VoteRecovery:
         return self._on_copied(partition, recovery) if is_enough else []
 
     def _on_copied(self, partition: int, recovery: Recovery) -> list[Effect]:
+        recovery.drop_removed()
+        if not recovery.copied.issuperset(self._sources(partition)):
+            recovery.propose_disputed(self.needed, make_ballot(recovery.acceptor_ids, 0, self._me))
         # The complete votes of an earlier acceptor id must be replaced in one record.
         if len(recovery.registers) <= PAGE_KEYS or self._acceptor.meta(partition).voting_as:
             return [self._begin_voting(partition, recovery)]
-        recovery.drop_removed()
         recovery.open_requests.clear()
         recovery.unlogged = list(recovery.registers)
         return []
