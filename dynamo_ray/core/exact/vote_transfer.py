@@ -17,13 +17,13 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
+from dynamo_ray.core.exact.registers import PAGE_KEYS
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100
-MAX_PAGE_KEYS = 4096
 KEEPS_SPARE = Refused(
     Code.NOT_READY,
     "this node keeps a backup of the partition's exact keys until their owner has them all;"
@@ -38,12 +38,17 @@ class VoteTransfer:
         self._page_bytes = page_bytes
         self._is_first = True
         self._left = acceptor.registers.watch(partition)
+        self.keys = self._unsent = len(self._left)
         self.is_complete = False
         """True once the target has fsynced all registers."""
 
     @property
     def is_caught_up(self) -> bool:
         return not self._is_first and len(self._left) <= MAX_LAG_KEYS
+
+    @property
+    def has_sent_all_once(self) -> bool:
+        return self._unsent <= 0
 
     def next(self, token: bytes, is_closed: bool) -> TransferRegisters:
         """Return the next page of Paxos state for the node that takes over this replica.
@@ -52,10 +57,11 @@ class VoteTransfer:
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
-        for key in list(islice(self._left, MAX_PAGE_KEYS)):
+        for key in list(islice(self._left, PAGE_KEYS)):
             if size > self._page_bytes:
                 break
             del self._left[key]
+            self._unsent -= 1
             if key != META_KEY:
                 register = stored.get(key)
                 keys.append(key)

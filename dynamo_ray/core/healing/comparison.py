@@ -9,7 +9,7 @@ from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.healing.fingerprints import digests_of
 from dynamo_ray.core.healing.steps import Ask, HealingError, Pause, Steps, require
 from dynamo_ray.core.messages.paxos import Ballots, CompareRegisters, ListRegisters, RegisterDigests
-from dynamo_ray.core.repair.block_comparison import MAX_HASHING_STEPS
+from dynamo_ray.core.repair.block_comparison import MAX_HASHING_TRIPS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,
     Fingerprints,
@@ -31,7 +31,7 @@ class RegisterComparison:
         self, node: bytes, partitions: Sequence[int], width: int
     ) -> Steps[list[tuple[bytes | None, bytes | None, int]]]:
         """Return (own digests, those of `node`, its keys) for at least the first partition."""
-        for _ in range(MAX_HASHING_STEPS):
+        for _ in range(MAX_HASHING_TRIPS):
             reply = (yield Ask([node], CompareRegisters(partitions, width))).get(node)
             if not isinstance(reply, RegisterDigests):
                 break

@@ -5,7 +5,7 @@ The node reads the keys from all owners. A value that a majority has accepted un
 ballot, whatever it has promised. The other owners change nothing, and no client's round is refused.
 
 If the latest value is not known to be chosen, as when another owner is down, the node proposes it
-again in a full Paxos round.
+again in a full Paxos round (rule chosen-healing).
 """
 
 from __future__ import annotations

@@ -89,7 +89,8 @@ class SlotTransfer:
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, Direction.PUSH)
         self.settled_ms = 0
-        self._replica = replica
+        self._replica, self._limiter = replica, limiter
+        self._votes_sent_ms = 0
         self._message: Offer | TransferRegisters | CommitTransfer | None = None
         self._token = b""
         self._sent_before = 0
@@ -115,6 +116,15 @@ class SlotTransfer:
     def _uses_merkle(self) -> bool:
         return self.request.target in self._replica.without_blocks
 
+    @property
+    def delay_ms(self) -> int:
+        """The time until the rate limiter allows the next request, or 0 if none waits for it."""
+        return self._limiter.delay_ms if self._has_votes_due else self.sync.delay_ms
+
+    @property
+    def _has_votes_due(self) -> bool:
+        return self.step is Step.SENDING_VOTES and self._message is None
+
     def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether to abort the transfer, because the target is unreachable or too slow.
 
@@ -138,6 +148,12 @@ class SlotTransfer:
         return self.offer() if self.votes is None else self._send_votes(self.votes)
 
     def advance(self, now_ms: int) -> list[Effect]:
+        if self.votes is not None and self._has_votes_due:
+            # Keys that changed meanwhile follow without pauses, or they might never get fewer.
+            if not self._limiter.allows(self.votes.has_sent_all_once):
+                return []
+            self._votes_sent_ms = now_ms
+            return self._send_votes(self.votes)
         if self.step is Step.CLOSING and self._message is None and self._is_settled():
             self._begin(Step.FINISHING)
         return [*self.sync.advance(now_ms), *self._commit_if_due()]
@@ -155,7 +171,6 @@ class SlotTransfer:
             self._token = reply.token
             if self.step is Step.OFFERING and self.votes is not None:
                 self._begin(Step.SENDING_VOTES)
-                return self._send_votes(self.votes)
             if self.step is Step.OFFERING:
                 self._begin(Step.COPYING)
             return self.advance(now_ms)
@@ -177,9 +192,12 @@ class SlotTransfer:
             self.step = Step.FAILED
             return []
         if self.step is Step.SENDING_VOTES:
-            if not votes.is_caught_up:
-                return self._send_votes(votes)
-            self._begin(Step.COPYING)
+            if request.keys:
+                self._limiter.on_tick(now_ms)
+                self._limiter.spend(0, now_ms - self._votes_sent_ms)
+                self.sync.traffic.spend(sum(map(len, filter(None, request.registers))))
+            if votes.is_caught_up:
+                self._begin(Step.COPYING)
         return self.advance(now_ms)
 
     def _send(self, message: Offer | TransferRegisters | CommitTransfer) -> list[Effect]:
@@ -253,6 +271,7 @@ A transfer begins with two round trips and an fsync, which take as long as copyi
 SMALL_KEYS = 500
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
+MAX_BATCH_EXACT_KEYS = 3000  # likewise, because the source deletes them in one step
 RETRY_MS = 1000
 EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles up to RETRY_MS.
 MAX_COMMITTED_MS = 300  # how long a committed slot waits for others
@@ -445,7 +464,7 @@ class TransferSource:
 
     def _schedule_wake(self) -> list[Effect]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
-        pauses_ms = [one.sync.delay_ms for one in self._transfers.values() if one.is_copying]
+        pauses_ms = [one.delay_ms for one in self._transfers.values() if one.is_copying]
         if self._is_paused or not any(pauses_ms):
             return []
         self._is_paused = True
@@ -492,6 +511,8 @@ class TransferSource:
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if is_last or len(ready) >= self._batch_slots or any(one.is_unthrottled for one in ready):
+            return True
+        if sum(one.votes.keys for one in ready if one.votes is not None) > MAX_BATCH_EXACT_KEYS:
             return True
         return sum(transfer.changed for transfer in ready) > MAX_CHANGED_KEYS
 
