@@ -43,15 +43,19 @@ def confirm_and_restart(
     name: str, run: Callable[..., Restart], change: Change, as_json: bool
 ) -> None:
     plan = run(dry_run=True)
-    if not plan.members:
+    if plan.changes and not plan.members:
+        render.log(_describe(name, plan))
+    elif not plan.members:
         render.log(f"cluster {name} has these settings already")
     # An interrupted change may have left something to clean up, even if no member restarts.
     if confirmed(change, _describe(name, plan)) if plan.members else not change.dry_run:
         advice = "the cluster keeps serving; run the same command again to finish"
         with explaining(advice), render.print_logs("dynamo_ray.upgrade"):
             plan = run(dry_run=False)
-        if plan.changes:
+        if plan.changes and plan.members:
             render.log(f"all members of {name} have the new settings")
+        elif plan.changes:
+            render.log(f"the nodes of {name} apply this within a second, or when they return")
     if as_json:
         render.show_result("restart/1", name=name, **asdict(plan))
 
@@ -64,5 +68,7 @@ def _describe(name: str, plan: Restart) -> str:
         for setting, (old, new) in plan.changes.items()
     ]
     lines += [f"! {risk}" for risk in plan.risks]
+    if not plan.members:
+        return "\n".join(lines)
     rounds = f", in {plan.rounds} rounds" if plan.rounds > 1 else ""
     return "\n".join([*lines, f"restart {', '.join(plan.members)} of cluster {name}{rounds}"])

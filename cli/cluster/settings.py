@@ -1,4 +1,4 @@
-"""The `settings` command, which shows the settings or changes them by a rolling restart."""
+"""The `settings` command, which shows the settings or changes them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def settings(
     """Show or change the cluster's settings.
 
     A change restarts the members one at a time, while the cluster keeps serving. The new settings
-    are saved, and also apply after `stop` and `start`.
+    are saved, and also apply after `stop` and `start`. The limits `repair_bytes` and
+    `transfer_bytes` change without a restart, even while nodes are down.
     """
     from dynamo_ray.cluster import reconfiguring
 

@@ -17,13 +17,14 @@ import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import disk_names, fleet, member_logs
+from dynamo_ray.actors import disk_names, fleet, member_logs, rate_limits
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
@@ -297,6 +298,10 @@ class NodeActor(MemberActor):
         )
         if not server.had_peers and _actor_id() and _was_restarted():
             _in_background(introduce_members, self.config.name, self.name)
+        if _actor_id():
+            in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
+            apply = partial(in_loop, server.node.on_rate_limits)
+            _in_background(rate_limits.follow, self.config, apply, self._stopping)
         durability = Durability[self.config.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.store.earlier_incarnation.hex()

@@ -18,7 +18,7 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import fleet, pool, release_check
+from dynamo_ray.actors import fleet, pool, rate_limits, release_check
 from dynamo_ray.actors.fleet import COORDINATOR, NAMESPACE, NODE, ClusterInfo
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -26,6 +26,7 @@ from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
 from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 
@@ -65,6 +66,7 @@ class ObservedCluster:
 def observe(cluster: str) -> ObservedCluster:
     """Query all members of a cluster in parallel for their status and the release they run."""
     place = fleet.locate(cluster)
+    place = replace(place, config=rate_limits.applied_to(place.config))
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators
     calls = {name: _run_at(one, release_check.running, MACHINE) for name, one in handles.items()}
@@ -82,14 +84,14 @@ def observe(cluster: str) -> ObservedCluster:
     for name in expected.keys() - roles.keys():
         described[name] = {"state": GONE}
     substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
-    members, configs = [], {}
+    members, configs, rates = [], {}, rate_limits_of(place.config.settings)
     for name, role in (expected | roles).items():
         if name in described and (state := described[name]["state"]) != "removed":
             runs = {"runs": "", "machine": "", "encrypt": place.encrypt} | running.get(name, {})
             runs.pop("lasts", None)
             if own := described[name].get("charter"):
-                settings, revision = settings_from(own["settings"]), own["revision"]
-                configs[name] = replace(place.config, settings=settings, revision=revision)
+                settings = with_values(settings_from(own["settings"]), rates)
+                configs[name] = replace(place.config, settings=settings, revision=own["revision"])
             members.append(MemberState(name, role, state, installed="", **runs))
     lasting = frozenset(name for name, one in running.items() if one["lasts"])
     moving = len(placement.under_way)

@@ -28,6 +28,7 @@ from dynamo_ray.core.membership.cluster_config import (
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
+from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
 from dynamo_ray.storage import identity as identities
@@ -113,6 +114,13 @@ def _defaults(cluster: StoredCluster) -> dict[str, Any]:
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
     return _keep(folder, config.cluster_id, config=config)
+
+
+def keep_rate_limits(folder: Path, cluster_id: bytes, values: Mapping[str, int]) -> bool:
+    if (stored := read_stored(folder)) is None:
+        return False
+    settings = with_values(stored.config.settings, values)
+    return _keep(folder, cluster_id, config=replace(stored.config, settings=settings))
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:

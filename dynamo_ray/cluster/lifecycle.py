@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
+from dynamo_ray.actors import rate_limits
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
@@ -255,4 +256,5 @@ def attach(
             f" this process is connected to the one at {attaching.ray_address()}; to only read and"
             " write, use `connect` instead"
         ) from error
-    return Cluster(place.config, place.addresses, place.token, "", place.node_memory, place.encrypt)
+    config = rate_limits.applied_to(place.config)
+    return Cluster(config, place.addresses, place.token, "", place.node_memory, place.encrypt)

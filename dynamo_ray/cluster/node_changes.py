@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
+from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
@@ -434,7 +435,9 @@ class NodeChanges:
         `everybody` is set. `encrypt` takes the same values as in `start`, and switches all members
         to that encryption mode, also for later starts.
 
-        `timeout_s` limits each wait for a member to come back and for the cluster to be healthy.
+        `timeout_s` limits each wait for a member to come back and for the cluster to be healthy,
+        counted from the last progress.
+
         Returns the plan: the members' previous state, and which ones needed a restart. With
         `dry_run`, nothing is restarted. After an interruption or an error, call it again.
 
@@ -455,7 +458,7 @@ class NodeChanges:
         """Restart all members, or those in `members`, one at a time while the cluster serves.
 
         Returns the restart plan. With `dry_run`, nothing is restarted. `wait_s` limits each wait
-        for a member to come back or for the cluster to be healthy.
+        for a member to come back or for the cluster to be healthy, counted from the last progress.
 
         Raises BadRequestError for an unknown name or if a restart would change a member's release,
         UnavailableError if the cluster is too unhealthy to begin, and TimeoutError after `wait_s`.
@@ -484,6 +487,7 @@ class NodeChanges:
 
         Pass settings as in `start`. Increasing one also increases those that depend on it. A change
         that weakens a guarantee needs `force`. After an interruption or an error, repeat the call.
+        The limits `repair_bytes` and `transfer_bytes` change without a restart, in any state.
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
         """
@@ -491,5 +495,5 @@ class NodeChanges:
         given = plain_settings({name: one for name, one in values.items() if one is not None})
         force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
         plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
-        self.config = actors.fleet.locate(self.name).config
+        self.config = rate_limits.applied_to(actors.fleet.locate(self.name).config)
         return plan

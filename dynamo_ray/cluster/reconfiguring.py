@@ -1,7 +1,8 @@
 """Restarts members one at a time without upgrading them, for example to change the settings.
 
 Ray restarts an actor with its original arguments, which include the settings. So to change
-settings, each member gets a new actor. The allowed changes are in core/setting_changes.py.
+settings, each member gets a new actor. The allowed changes are in core/setting_changes.py. Only the
+rate limits change in place (actors/rate_limits.py).
 """
 
 from __future__ import annotations
@@ -9,15 +10,24 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import actors
+from dynamo_ray.actors import rate_limits
 from dynamo_ray.cluster import upgrading
-from dynamo_ray.cluster.directory import keep_config
+from dynamo_ray.cluster.directory import folders_of, keep_config, keep_rate_limits, save_anywhere
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED
-from dynamo_ray.core.setting_changes import changed, differences, flat, steps, weakenings
+from dynamo_ray.core.setting_changes import (
+    changed,
+    differences,
+    flat,
+    rate_limits_of,
+    steps,
+    weakenings,
+    with_values,
+)
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
 from dynamo_ray.profiles.files import CONFIG_FILE
@@ -71,12 +81,17 @@ def change(
     cluster: str, given: Mapping[str, Any], force: bool, dry_run: bool, wait_s: float
 ) -> Restart:
     """Apply new settings (`given`) to a cluster with rolling restarts; return the restart plan."""
+    rates = rate_limits_of(given)
+    if rates and rates == flat(given):
+        return Restart((), _change_rate_limits(cluster, rates, dry_run), 0, ())
     if dry_run:
         return _plan(actors.rolling_restart.observe(cluster), given, force)[0]
     with actors.rolling_restart.upgrade_lock(cluster):
         observed = actors.rolling_restart.observe(cluster)
         plan, rounds = _plan(observed, given, force)
-        config = observed.place.config
+        if rates:
+            _change_rate_limits(cluster, rates, dry_run)
+        config = _with_rate_limits(observed.place.config, rounds[-1])
         for number, settings in enumerate(rounds, 1):
             if len(rounds) > 1:
                 _log.info("round %d of %d", number, len(rounds))
@@ -85,6 +100,28 @@ def change(
     if plan.members:
         time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
     return plan
+
+
+def _change_rate_limits(
+    cluster: str, rates: Mapping[str, int], dry_run: bool
+) -> dict[str, tuple[Any, Any]]:
+    """Change rate limits whatever the cluster's state, and return their old and new values."""
+    config = rate_limits.applied_to(actors.fleet.locate(cluster).config)
+    changes = differences(config.settings, changed(config.settings, rates))
+    if dry_run:
+        return changes
+    rate_limits.write(config.cluster_id, rates)
+    folders = folders_of(cluster, actors.fleet.survey(cluster)[1])
+    if why := save_anywhere(folders, keep_rate_limits, config.cluster_id, rates):
+        raise DataDirectoryError(
+            f"the new limits apply only until the cluster stops, because {CONFIG_FILE} could not be"
+            f" saved ({why}); repeat the command on the machine where the cluster was started"
+        )
+    return changes
+
+
+def _with_rate_limits(config: ClusterConfig, source: Settings) -> ClusterConfig:
+    return replace(config, settings=with_values(config.settings, rate_limits_of(source)))
 
 
 def _plan(
@@ -107,7 +144,8 @@ def _plan(
         why = f"no answer from {', '.join(silent)}; change settings when all members are up"
         raise UnavailableError(len(existing), len(existing) - len(silent), why)
     rounds = steps([one.settings for one in observed.configs.values()], wanted)
-    after = observed.aiming_at(config.with_settings(wanted))
+    rates = rate_limits_of(config.settings)  # their change alone restarts nobody
+    after = observed.aiming_at(config.with_settings(with_values(wanted, rates)))
     members = _to_restart(observed, after.outdated)
     risks = *weaker, *upgrading.risks_of(observed, members)
     return Restart(members, differences(config.settings, wanted), len(rounds), risks), rounds
@@ -140,7 +178,10 @@ class _SettingsRollout(upgrading.Rollout):
         self._target = "the new settings"
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        observed = super()._observe()[0].aiming_at(self._config)
+        observed = super()._observe()[0]
+        # Another command may change the rate limits meanwhile.
+        self._config = _with_rate_limits(self._config, observed.place.config.settings)
+        observed = observed.aiming_at(self._config)
         return observed, observed.outdated
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:

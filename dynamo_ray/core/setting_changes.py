@@ -17,6 +17,8 @@ FIXED = {
     "w": "rebuilds, backups and node changes assume that every earlier write has W copies",
     "partitions": "the ring and the data files are divided by it",
 }
+RATE_LIMITS = "limits.repair_bytes", "limits.transfer_bytes"
+"""The only settings that change without a restart."""
 _LATE_MESSAGES = "a late message from a client with the old value could undo a delete"
 ONLY_UP = {
     "limits.key_bytes": "longer stored keys could not be read or deleted",
@@ -85,6 +87,10 @@ def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
     follow("times.timeout_max_s", "times.timeout_s", new["times.timeout_s"])
     follow("times.suspect_s", "times.heartbeat_s", round(6 * new["times.heartbeat_s"], 6))
     return settings_from(nested(new))
+
+
+def rate_limits_of(values: Settings | Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in flat(values).items() if name in RATE_LIMITS}
 
 
 def changed(old: Settings, given: Mapping[str, Any]) -> Settings:

@@ -1,0 +1,61 @@
+"""Keeps the rate limits that were changed since a cluster's start in Ray's key-value store.
+
+Ray restarts an actor with its original settings, so a node reads the changes from there.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.setting_changes import RATE_LIMITS, with_values
+from dynamo_ray.ray_compat import ray_internals
+
+NAMESPACE = b"dynamo_ray/rate_limits"
+POLL_S = 1.0
+_log = logging.getLogger("dynamo_ray.server")
+
+
+def write(cluster_id: bytes, values: Mapping[str, int]) -> None:
+    for name, value in values.items():  # one key each, so that two changes cannot undo each other
+        ray_internals.kv_put(_key(cluster_id, name), str(int(value)), namespace=NAMESPACE)
+
+
+def clear(cluster_id: bytes) -> None:
+    for name in RATE_LIMITS:
+        ray_internals.kv_del(_key(cluster_id, name), namespace=NAMESPACE)
+
+
+def applied_to(config: ClusterConfig) -> ClusterConfig:
+    """Return `config` with the current rate limits. Its revision does not count their changes."""
+    values = {
+        name: int(value)
+        for name in RATE_LIMITS
+        if (value := ray_internals.kv_get(_key(config.cluster_id, name), namespace=NAMESPACE))
+    }
+    return replace(config, settings=with_values(config.settings, values)) if values else config
+
+
+def follow(
+    config: ClusterConfig, apply: Callable[[int, int], object], stopping: threading.Event
+) -> None:
+    """Poll until `stopping`, and call `apply(repair_bytes, transfer_bytes)` after each change."""
+    applied, is_failing = config.settings.limits, False
+    while not stopping.is_set():
+        try:
+            if (limits := applied_to(config).settings.limits) != applied:
+                apply(limits.repair_bytes, limits.transfer_bytes)
+                applied = limits
+            is_failing = False
+        except Exception as error:  # Ray's head node may be down
+            if not is_failing:
+                _log.warning("could not update the rate limits, will retry: %r", error)
+            is_failing = True
+        stopping.wait(POLL_S)
+
+
+def _key(cluster_id: bytes, name: str) -> str:
+    return f"{cluster_id.hex()}/{name}"
