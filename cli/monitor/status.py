@@ -39,7 +39,8 @@ async def status(
 ) -> None:
     """Show the cluster's health, with one line per node.
 
-    Exits with code 9 if any node is not up, or still holds hints (writes kept for another node).
+    Exits with code 9 unless a node may be taken down: all members are up, every owner has all
+    writes and votes, and no partition is moving.
     """
     while True:
         # Reconnect each time, because an old view would show a restarted node as down.

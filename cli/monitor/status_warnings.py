@@ -28,11 +28,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
         remarks += _resource_warnings(node, room_advice(known, node))
-        if lacking := node.exact.get("without_votes", 0):
-            remarks.append(
-                f"{node.name} does not vote on exact keys of {lacking:,} partitions yet: it copies "
-                "the votes that it lacks from their other owners; start those that are down"
-            )
+    remarks += _unfinished_work(known)
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
     remarks += known.redis.problems + known.placement_problems + known.following.waiting
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
@@ -61,6 +57,19 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
             " upgrade` ends it"
         )
     return remarks + _versions(known) + _encryption(known)
+
+
+def _unfinished_work(known: Status) -> Iterator[str]:
+    from dynamo_ray.monitor.advice import limit_advice, with_progress
+
+    are_all_up = all(node.answers_reads for node in known.nodes)
+    for problem in known.problems:
+        text = with_progress(known, problem)
+        if problem.kind == "votes" and not are_all_up:
+            yield f"{text}: it copies the votes from their other owners; start those that are down"
+        elif problem.kind != "state" and (problem.kind != "hints" or are_all_up):
+            yield text
+    yield from limit_advice(known)
 
 
 def _advice(known: Status) -> Iterator[str]:

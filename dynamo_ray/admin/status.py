@@ -16,6 +16,7 @@ from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.health import Problem, problems
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
@@ -75,6 +76,14 @@ class NodeStatus:
     fast_path: bool = False  # whether the node reports that it uses the C extension
     clock_offset_s: float | None = None  # its machine's clock minus the cluster's time
     garbage: dict[str, int] = field(default_factory=dict)
+    checks_disk: bool = False
+    behind: int = 0  # the partitions that it has yet to compare for missed writes
+    behind_with: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+    missing_votes: list[int] = field(default_factory=list)
+    progress: dict[str, dict[str, Any]] = field(default_factory=dict)
+    rate_limits: dict[str, int] = field(default_factory=dict)
+    limited_by: list[str] = field(default_factory=list)
 
     @property
     def answers_reads(self) -> bool:
@@ -113,6 +122,7 @@ class Status:
     crowded: dict[str, int] = field(default_factory=dict)
     following: FollowingStatus = field(default_factory=FollowingStatus)
     grace_s: float = 0.0  # the setting `times.grace_s`
+    moving: int = 0  # the partition copies that are to move to other nodes
 
     @property
     def placement_problems(self) -> list[str]:
@@ -125,13 +135,21 @@ class Status:
         ]
 
     @property
+    def problems(self) -> list[Problem]:
+        """The reasons why the cluster is not healthy, each with its `member`, `kind` and `text`."""
+        members = *map(fields_of, self.nodes), *self.coordinators
+        return problems({one["name"]: one for one in members}, getattr(self, "moving", 0), self.n)
+
+    @property
     def healthy(self) -> bool:
-        """True if every node is up and none holds hints that it has yet to deliver."""
-        return all(node.state == "up" and not node.hints for node in self.nodes)
+        """True if a node may be taken down: all members are up, and all copies are complete."""
+        return not self.problems
 
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain values, for JSON."""
-        return {"schema": "dynamo_ray.status/1", "healthy": self.healthy, **asdict(self)}
+        found = [one._asdict() for one in self.problems]
+        health = {"healthy": not found, "problems": found}
+        return {"schema": "dynamo_ray.status/1", **health, **asdict(self)}
 
     def __repr__(self) -> str:
         return f"Status({self.name!r}, {self._summary()})"
@@ -153,6 +171,12 @@ class Status:
         up = sum(node.state == "up" for node in self.nodes)
         health = "healthy" if self.healthy else "degraded"
         return f"{health}, {up} of {len(self.nodes)} nodes up, N={self.n} R={self.r} W={self.w}"
+
+
+def fields_of(node: NodeStatus) -> dict[str, Any]:
+    """Return a node's status by field, without the deep copy that `asdict` makes."""
+    names = NodeStatus.__dataclass_fields__  # a pickle of an earlier release lacks some
+    return {name: getattr(node, name) for name in names if hasattr(node, name)}
 
 
 def _live_keys(node: NodeStatus) -> str:
@@ -210,6 +234,7 @@ def status_from(
         {place: len(some) for place, some in crowding(placement.ring)._asdict().items() if some},
         following_status(answers),
         settings.times.grace_s,
+        len(placement.under_way),
     )
     return status, metrics
 

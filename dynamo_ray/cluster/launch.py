@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import fleet, placement, pool, pool_setting
+from dynamo_ray.actors import fleet, placement, pool, pool_setting, rate_limits
 from dynamo_ray.actors.ray_cluster import attaching
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing
@@ -18,12 +18,16 @@ from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
+from dynamo_ray.core.membership.health import WORK, problems
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import with_leave_records
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles import files
 
+# How long `start` waits for a new cluster to be healthy, and for one that may have much to compare.
+NEW_HEALTHY_S, HEALTHY_S = 20.0, 3.0
+HEALTH_POLL_S = 0.05
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -99,6 +103,7 @@ def start_members(
     homes = dict.fromkeys(names, "") or fleet.default_homes(place)
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
+    rate_limits.clear(config.cluster_id)  # the config has the latest ones
     try:
         for m in present.ring.members:
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
@@ -122,6 +127,8 @@ def start_members(
         directory.save_defaults(stored)
         for add_on in PORTS:
             add_on.wait_until_open(stored)
+        if not absent:
+            _wait_until_healthy(config.name, NEW_HEALTHY_S if stored.is_new else HEALTHY_S)
     except BaseException:
         # Otherwise Ray would restart the members of a cluster that is only half started.
         uninterrupted(fleet.stop, [*nodes.values(), *coordinators])
@@ -130,3 +137,13 @@ def start_members(
     return Cluster(
         config, place.addresses, place.token, str(folder), place.node_memory, place.encrypt
     )
+
+
+def _wait_until_healthy(cluster: str, limit_s: float) -> None:
+    """Wait up to `limit_s` while the cluster has problems that all end by themselves."""
+    members, deadline = fleet.members(cluster), time.monotonic() + limit_s
+    while (left_s := deadline - time.monotonic()) > 0:
+        kinds = {one.kind for one in problems(fleet.describe(members, left_s))}
+        if not kinds or not kinds <= {*WORK, "link", "check", "skipped"}:
+            return
+        time.sleep(HEALTH_POLL_S)

@@ -13,15 +13,17 @@ from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_encryption
 from dynamo_ray.cluster.start_arguments import OFF, check_encrypt, encryption_mode
+from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     INTERRUPTED,
     TEMP_COORDINATOR,
+    HealthWait,
     MemberState,
+    blocking_problems,
     failures,
     release_name,
-    restart_blockers,
     restart_order,
     risks,
     sole_blocker,
@@ -97,9 +99,13 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
         expected.append(CANNOT_USE_TLS.format(connected))
         if encrypt == SECRET:
             expected.append("`secret` needs Python 3.13, so programs on older ones will be refused")
-    blockers = tuple(restart_blockers(observed.described, observed.moving))
+    blockers = tuple(one.text for one in _blockers(observed))
     ends = (TEMP_COORDINATOR,) if observed.substitute else ()
     return Upgrade(VERSION, members, waiting, blockers, tuple(expected), encrypt, ends)
+
+
+def _blockers(observed: ObservedCluster) -> list[Problem]:
+    return blocking_problems(observed.described, observed.moving, observed.place.config.settings.n)
 
 
 def risks_of(observed: ObservedCluster, restarting: Collection[str]) -> tuple[str, ...]:
@@ -206,7 +212,7 @@ class Rollout:
             time.sleep(DETECT_S)
             actors.rolling_restart.stop_substitute(observed)
             _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
-            observed = actors.rolling_restart.observe(self._cluster)
+            observed, _ = self._next()  # the nodes compare after a coordinator has ended
         config = observed.place.config
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
@@ -226,14 +232,15 @@ class Rollout:
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
         """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
         limit_s = self._timeout_s if self._done else SETTLE_S
-        deadline, last_reason = time.monotonic() + limit_s, ""
+        wait, last_reason = HealthWait(limit_s, time.monotonic()), ""
         while True:
             observed, also = self._observe()
             waiting = _turns(observed.members, self._encrypt, also)
-            reasons = list(restart_blockers(observed.described, observed.moving))
+            found = _blockers(observed)
+            reasons = [one.text for one in found]
             if not reasons or any(one.state in INTERRUPTED for one in observed.members):
                 return observed, waiting
-            if time.monotonic() > deadline:
+            if wait.is_over(found, time.monotonic()):
                 if name := sole_blocker(observed.described, observed.moving, waiting):
                     return observed, (name, *(one for one in waiting if one != name))
                 why = "; ".join(reasons)
@@ -272,7 +279,7 @@ class Rollout:
         return time.monotonic() - began
 
     def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
-        began = progress_at = time.monotonic()
+        progress_at = time.monotonic()
         recovery = None
         while True:
             status = actors.rolling_restart.describe(self._cluster, member)
@@ -283,7 +290,7 @@ class Rollout:
             now = time.monotonic()
             if status.get("recovery") != recovery:
                 recovery, progress_at = status.get("recovery"), now
-            if now > min(progress_at + RESTART_S, began + self._timeout_s):
+            if now > progress_at + min(RESTART_S, self._timeout_s):
                 why = status.get("problem") or f"it is {status['state']}"
                 raise TimeoutError(
                     f"the {self._task} stopped because {member.name} did not come back with"

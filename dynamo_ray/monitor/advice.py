@@ -1,4 +1,4 @@
-"""Advice on memory and clocks, which `status` and the live page share."""
+"""Advice on memory, clocks and recoveries, which `status` and the live page share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Any
 
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.cluster_time import SLEW
+from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
+from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.monitor.formatting import duration, join_names, size
 
 MIN_KEPT_BYTES = 16_000_000  # less is not worth a weaker guarantee
@@ -30,6 +32,35 @@ def grace_advice(status: Status) -> Iterator[str]:
         yield (
             f"deleted keys take {size(kept)} and live ones {size(live)}, because keys that a backup"
             f" may contain are kept for {duration(status.grace_s)}; to remove them sooner, {how}"
+        )
+
+
+def with_progress(status: Status, problem: Problem) -> str:
+    """Return a problem's text, with how far its node has got and the time left, if known."""
+    node = next((one for one in status.nodes if one.name == problem.member), None)
+    work = node.progress.get(problem.kind) if node else None
+    if not work:
+        return problem.text
+    done = 100 * (work["total"] - work["left"]) // work["total"]
+    parts = [f"{done} % done"] if done else []
+    if work["left_s"] is not None:
+        parts.append(f"about {duration(max(1.0, work['left_s']))} to go")
+    elif work["is_stuck"]:
+        parts.append("not advancing")
+    return f"{problem.text} ({', '.join(parts)})" if parts else problem.text
+
+
+def limit_advice(status: Status) -> Iterator[str]:
+    """Name the rate limits that slow a recovery or a transfer, and say how to raise them."""
+    slowed: dict[tuple[str, int], list[str]] = {}
+    for node in status.nodes:
+        for setting in node.limited_by:
+            slowed.setdefault((setting, node.rate_limits[setting]), []).append(node.name)
+    for (setting, limit), names in slowed.items():
+        higher = max(2 * limit, getattr(Limits(), setting.removeprefix("limits."))) // MIB
+        yield (
+            f"the limit of {size(limit)}/s slows the copying at {join_names(names)}; raise it"
+            f" without a restart: `dynamo-ray settings {setting}={higher}MiB`"
         )
 
 

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }}: the p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
           runbook: "docs/reference/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy."
+      - alert: DynamoDegraded
+        expr: dynamo_healthy == 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} is not healthy, so no node may be taken down"
+          runbook: "docs/operating/monitoring.md, section Health: `dynamo-ray status` shows the reasons and the time left."
       - alert: DynamoMemberAway
         expr: dynamo_member_up == 0
         for: 5m
@@ -81,7 +88,7 @@ groups:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has {{ $value }} partitions that may be incomplete"
           runbook: "docs/operating/repair.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
       - alert: DynamoCopiesNotCompared
-        # A node reports no age while a comparison fails, or before it has made all of them once.
+        # A node reports no age before it has made all comparisons once.
         expr: >-
           dynamo_owned_partitions and dynamo_owned_partitions offset 1h
           unless last_over_time(dynamo_repair_age_seconds[1h]) <= 3600

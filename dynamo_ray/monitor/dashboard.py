@@ -125,8 +125,9 @@ _COPIES = (
         {
             "moves to other nodes": f"sum(dynamo_moves_left{{{SELECTOR}}})",
             "doubted (may be incomplete)": f"sum(dynamo_doubted_partitions{{{SELECTOR}}})",
+            "behind (may lack writes)": f"sum(dynamo_behind_partitions{{{SELECTOR}}})",
         },
-        about="Both counts return to 0 without intervention.",
+        about="These counts return to 0 without intervention.",
     ),
     Panel("Age of the oldest replica comparison", _gauge("dynamo_repair_age_seconds"), "s"),
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus
@@ -17,8 +17,17 @@ RATE_WINDOW_S = 20.0
 MIN_WINDOW_S = 3.0
 # Hints for a member that was merely slow are delivered within this time, and are not reported.
 LATE_S = 4.5
-DOUBTED = "dynamo_doubted_partitions"
-WITHOUT_VOTES = "dynamo_exact_partitions_without_votes"
+# By kind of problem: what one node does, what several do, and the metric of the partitions left.
+COPYING = {
+    "doubted": ("copies what it may lack", "copy what they may lack", "dynamo_doubted_partitions"),
+    "votes": (
+        "copies votes on exact keys",
+        "copy votes on exact keys",
+        "dynamo_exact_partitions_without_votes",
+    ),
+    "behind": ("repairs missed writes", "repair missed writes", "dynamo_behind_partitions"),
+    "unhealed": ("heals exact keys", "heal exact keys", "dynamo_exact_unhealed_partitions"),
+}
 Numbers = Sequence[float | None]
 
 
@@ -48,8 +57,7 @@ def healing(history: History) -> list[Heal]:
         *_outages(history),
         *_shortages(history.now.status.nodes),
         *_hints(history),
-        *_copying(history, "what it may lack", DOUBTED, lambda node: node.doubted),
-        *_copying(history, "votes on exact keys", WITHOUT_VOTES, without_votes),
+        *_copying(history),
         *_moves(history),
     ]
 
@@ -145,14 +153,24 @@ def _hints(history: History) -> Iterator[Heal]:
         yield Heal(f"Writes for {owner}", much, pace.text, more, pace.share)
 
 
-def _copying(
-    history: History, what: str, family: str, count: Callable[[NodeStatus], int]
-) -> Iterator[Heal]:
-    for node in history.now.status.nodes:
-        if partitions := count(node):
-            pace = _estimate(history, family, member=node.name)
-            title, much = f"{node.name} copies {what}", f"{pluralize(partitions, 'partition')} left"
-            yield Heal(title, much, pace.text, "from their other owners", pace.share)
+def _copying(history: History) -> Iterator[Heal]:
+    nodes = {node.name: node for node in history.now.status.nodes}
+    for name, kind, _, left in history.now.status.problems:
+        if kind in COPYING:
+            does, _, family = COPYING[kind]
+            pace = _reported([nodes[name]], kind) or _estimate(history, family, member=name)
+            much = f"{pluralize(left, 'partition')} left"
+            yield Heal(f"{name} {does}", much, pace.text, "from their other owners", pace.share)
+
+
+def _reported(nodes: Sequence[NodeStatus], kind: str) -> Estimate | None:
+    """Return the nodes' own estimate, which `status` shows too. Earlier releases have none."""
+    if not all(kind in node.progress for node in nodes):
+        return None
+    work = [node.progress[kind] for node in nodes]
+    share = 1 - sum(one["left"] for one in work) / sum(one["total"] for one in work)
+    times = [one["left_s"] for one in work]
+    return Estimate(share, None if None in times else max(times))
 
 
 def without_votes(node: NodeStatus) -> int:
@@ -163,7 +181,7 @@ def _moves(history: History) -> Iterator[Heal]:
     sources = [node for node in history.now.status.nodes if node.handover.get("left")]
     if sources:
         left = sum(node.handover["left"] for node in sources)
-        pace = _estimate(history, "dynamo_moves_left")
+        pace = _reported(sources, "transfers") or _estimate(history, "dynamo_moves_left")
         more = f"from {join_names([node.name for node in sources], 4)}"
         yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
 

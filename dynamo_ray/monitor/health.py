@@ -9,10 +9,17 @@ from statistics import median
 from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus, Status
-from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice, wrong_clocks
+from dynamo_ray.core.membership.health import Problem
+from dynamo_ray.monitor.advice import (
+    clock_advice,
+    grace_advice,
+    limit_advice,
+    room_advice,
+    wrong_clocks,
+)
 from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
-from dynamo_ray.monitor.healing import hints_by_owner, without_votes
+from dynamo_ray.monitor.healing import COPYING, hints_by_owner, without_votes
 from dynamo_ray.monitor.history import History, mean
 from dynamo_ray.monitor.samples import Sample
 
@@ -127,13 +134,19 @@ def _memory_advice(status: Status) -> Iterator[str]:
         yield f"A full node refuses new data and evicts nothing: {room_advice(status, fullest)}."
 
 
+def _lost_votes(status: Status) -> list[Problem]:
+    return [one for one in status.problems if one.kind == "lost votes"]
+
+
 def _votes_advice(sample: Sample) -> Iterator[str]:
     status = sample.status
+    if all(node.missing_votes or not without_votes(node) for node in status.nodes):
+        return  # `_lost_votes` is certain
     lacking = {node.name for node in status.nodes if without_votes(node)}
     # The command needs all nodes up, and with N = 1 a node goes on without it.
     if not lacking or status.n == 1 or not all(node.answers_reads for node in status.nodes):
         return
-    # A status does not say in which partitions a node lacks votes, so the loss is not certain.
+    # An earlier release does not say in which partitions it lacks votes, so the loss is uncertain.
     if any(len(lacking.intersection(owners)) > status.n // 2 for owners in set(sample.owners)):
         yield (
             "If the copying of votes does not advance, most owners have lost them:"
@@ -159,6 +172,7 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
     has_voter = len(abstaining) < len(reachable)  # without one, exact keys may have been lost
     if has_voter and not any(node.exact.get("keys") for node in reachable):
         without_majority = 0  # there are no exact keys
+    without_majority = max([without_majority, *(one.left for one in _lost_votes(status))])
     worse = []
     if lacking:
         worse.append(f"in {_of(lacking, status)} reads may fail or miss writes")
@@ -181,20 +195,22 @@ def _repair_phrase(history: History, status: Status) -> str:
     if owners := natural_sort(hints_by_owner(history)):
         verb = "gets what it" if len(owners) == 1 else "get what they"
         return f"{join_names(owners)} {verb} missed"
-    if lacking := [node.name for node in status.nodes if node.doubted]:
-        verb = "copies what it" if len(lacking) == 1 else "copy what they"
-        return f"{join_names(lacking)} {verb} may lack"
-    if lacking := [node.name for node in status.nodes if without_votes(node)]:
-        verb = "copies" if len(lacking) == 1 else "copy"
-        return f"{join_names(lacking)} {verb} votes on exact keys"
-    if any(node.handover.get("left") for node in status.nodes):
+    found = status.problems
+    if any(one.kind == "transfers" for one in found):  # which makes the new owners compare, too
+        found = [one for one in found if one.kind not in ("behind", "unhealed")]
+    for kind, (does, do, _) in COPYING.items():
+        if names := [one.member for one in found if one.kind == kind]:
+            return f"{join_names(names)} {does if len(names) == 1 else do}"
+    if any(one.kind == "transfers" for one in found):
         return "partitions move to their new owners"
-    return ""
+    # Brief hints and silences would make the sentence flicker, so only the details have them.
+    return next((one.text for one in found if one.kind not in ("hints", "state")), "")
 
 
 def _details(history: History, sample: Sample) -> Iterator[str]:
     status = sample.status
     problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
+    problems += (*limit_advice(status), *(one.text for one in _lost_votes(status)))
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
@@ -207,8 +223,10 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
         yield f"All {status.partitions:,} partitions have {min(copies)} of {status.n} copies up."
     elif lacking:
         yield f"Of {status.partitions:,} partitions {join_names(lacking)} of {status.n} copies up."
-    elif not hints_by_owner(history):
+    elif status.healthy:
         yield f"Every key has its {pluralize(status.n, 'copy', 'copies')}."
+    else:
+        yield "Take no node down now."
     minute = outcomes(history, sample.at - MINUTE_S)
     # The count comes from the coordinators, so it is misleading if all of them are down.
     if minute.ended and not _no_coordinator_up(history, states_in(history)):

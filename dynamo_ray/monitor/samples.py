@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from dynamo_ray.admin.status import Metrics, NodeStatus, Status
+from dynamo_ray.admin.status import Metrics, Status, fields_of
 from dynamo_ray.core.metrics.families import COUNTER, FAMILIES, GAUGE, HISTOGRAM, Family, Rows
 from dynamo_ray.core.metrics.histogram import BOUNDS
 from dynamo_ray.monitor.advice import machine_of
@@ -57,7 +57,7 @@ class Sample:
             found[name] = {_MEMBER_UP.name: [[int(state in UP)]]}
         for node in self.status.nodes:
             if node.pid:
-                fields = {name: getattr(node, name) for name in NodeStatus.__dataclass_fields__}
+                fields = fields_of(node)
                 found[node.name] |= dict(_computed({**_OF_MEMBERS, **_OF_NODES}, fields))
         for one in self.status.coordinators:
             found[one["name"]] |= dict(_computed({**_OF_MEMBERS, **_OF_COORDINATORS}, one))
@@ -104,6 +104,25 @@ _OF_NODES: _Getters = {
         "Owned partitions that may be incomplete; the node does not count towards R for them",
         "doubted",
     ),
+    **_plain(
+        "dynamo_behind_partitions", "Partitions yet to be compared for missed writes", "behind"
+    ),
+    Family(
+        "dynamo_recovery_done_ratio",
+        GAUGE,
+        "Share of a recovery or transfer that is done",
+        ("work",),
+    ): lambda node: [
+        [work, round(1 - one["left"] / one["total"], 4)] for work, one in node["progress"].items()
+    ],
+    Family(
+        "dynamo_recovery_left_seconds",
+        GAUGE,
+        "Estimated time until a recovery or transfer ends",
+        ("work",),
+    ): lambda node: [
+        [work, one["left_s"]] for work, one in node["progress"].items() if one["left_s"] is not None
+    ],
     **_plain(
         "dynamo_moves_left",
         "Copies of partitions still to be moved to other nodes",
@@ -161,6 +180,12 @@ _OF_NODES: _Getters = {
         "Partitions for which the node cannot vote on exact keys yet",
         "exact.without_votes",
     ),
+    **_plain(
+        "dynamo_exact_unhealed_partitions",
+        "Partitions in which an owner may lack exact writes",
+        "exact.unhealed",
+    ),
+    **_plain("dynamo_exact_healed_keys_total", "Exact keys healed", "exact.healed"),
 }
 _OF_COORDINATORS: _Getters = {
     **_plain("dynamo_in_flight", "Client requests in progress", "in_flight"),
@@ -184,6 +209,11 @@ _OF_MEMBERS: _Getters = {
     ): _clock_offset,
 }
 _OF_CLUSTER: _Getters = {
+    Family(
+        "dynamo_healthy",
+        GAUGE,
+        "1 if `status` says HEALTHY, so that a node may be taken down, else 0",
+    ): lambda sample: int(sample.status.healthy),
     Family(
         "dynamo_partitions", GAUGE, "Partitions by how many of their owners are up", ("copies_up",)
     ): lambda sample: [[str(up), sample.copies_up.get(up, 0)] for up in range(sample.status.n + 1)],

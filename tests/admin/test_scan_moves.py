@@ -45,6 +45,11 @@ def forget(server: NodeServer) -> None:
     server.node.replica._on_changed([0] * len(keys), keys)
 
 
+def compare_only_on_demand(server: NodeServer) -> None:
+    """Keep a missing copy missing, which the owners would repair right after a move."""
+    server.node.rounds._due = lambda node: None
+
+
 async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]:
     """Return a session and the three owners of the only partition, of which the third is empty.
 
@@ -54,6 +59,8 @@ async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]
     await client.put_many(dict.fromkeys(KEYS, b"v"), w=3)
     await cluster.compared()
     owners = [cluster.nodes[name] for name in cluster.owners_of(b"k")]
+    for node in cluster.nodes.values():
+        compare_only_on_demand(node)
     forget(owners[2])
     refreshing = client.session._refreshing
     assert refreshing is not None
@@ -64,6 +71,7 @@ async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]
 async def newcomer(cluster: Loopback, name: str) -> NodeServer:
     """Start a new node and wait until all members are connected to it."""
     new = await join(cluster, name)
+    compare_only_on_demand(new)
     others = [*cluster.nodes.values(), *cluster.coordinators.values()]
     await until(lambda: all(new.me in one.peers for one in others if one is not new))
     await cluster.settled()
@@ -309,8 +317,6 @@ def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Pat
             forget(second)
             new = await newcomer(cluster, "n5")
             first.node.rounds.next = lambda: None  # never starts a comparison
-            for one in cluster.nodes.values():
-                one.node.rounds._due = lambda other: None  # only requested comparisons run
             found = await repaired(cluster, session, lambda: move(cluster, first, new))
             assert found.is_whole and [node.name for node in found.nodes][-1] == "n5"
             assert len({len(one.node.replica.maps[0]) for one in (new, second, third)}) == 1

@@ -78,6 +78,7 @@ def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
             await cluster.start_node("n1")
             await cluster.settled()
             await until(lambda: cluster.hints() == 0, 10)
+            await cluster.healthy()
             found = await status(client.session, client_credentials(cluster.token))
             assert found.healthy
 

@@ -237,3 +237,16 @@ tests:
             exp_annotations:
               summary: "n1 of cluster c refuses writes although its disk has free space"
               runbook: "docs/operating/monitoring.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
+  - name: cluster c stays degraded, cluster d recovers
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_healthy{cluster="c"}', values: '0x20'}
+      - {series: 'dynamo_healthy{cluster="d"}', values: '0x10 1x10'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: DynamoDegraded
+        exp_alerts:
+          - exp_labels: {cluster: c, severity: ticket}
+            exp_annotations:
+              summary: "Cluster c is not healthy, so no node may be taken down"
+              runbook: "docs/operating/monitoring.md, section Health: `dynamo-ray status` shows the reasons and the time left."

@@ -279,7 +279,10 @@ def test_briefly_silent_node_is_not_reported() -> None:
     late = [node("n1", state="suspected by 1"), silent("n2"), node("n3")]
     for history in (watched(UP, UP, UP, late, late), watched(UP, UP, UP, late, late, UP)):
         assert health_of(history)[:2] == ("good", "All is well; reads and writes go on.")
-        assert "Every key has its 3 copies." in health_of(history).more
+        detail = (
+            "Every key has its 3 copies." if history.now.status.healthy else "Take no node down"
+        )
+        assert detail in health_of(history).more
         assert not events_in(history) and not healing(history)
     assert health_of(watched(UP, UP, UP, *[late] * 4)).level == "bad"
 
@@ -549,3 +552,15 @@ def test_summary_shows_automatically_added_nodes_and_postponed_node_replacements
     summary = summary_of(history)
     assert summary and [event.text for event in summary.events] == ["The cluster added node n3"]
     assert "n4 is not replaced" in summary.health.more
+
+
+def test_page_and_metrics_show_missed_writes_with_the_estimate_of_the_node() -> None:
+    progress = {"behind": {"left": 2, "total": 8, "left_s": 12.0, "is_stuck": False}}
+    history = History()
+    history.add(sample(1.0, node("n1"), node("n2"), node("n3", behind=2, progress=progress)))
+    health, (heal,) = health_of(history), healing(history)
+    assert health.level == "heals" and "Take no node down" in health.more
+    assert (heal.takes, heal.share) == ("about 12 s to go", 0.75)
+    numbers = history.now.numbers()
+    assert numbers[""]["dynamo_healthy"] == [[0]]
+    assert numbers["n3"]["dynamo_recovery_left_seconds"] == [["behind", 12.0]]

@@ -80,6 +80,7 @@ def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Pa
             assert [one["name"] for one in found.coordinators] == ["c2"]
             await cluster.start_coordinator("c1")
             await until(lambda: size(client) == 2)
+            await cluster.healthy()
             assert (await status(client.session, cluster.credentials)).healthy
 
     run(scenario())

@@ -22,8 +22,10 @@ import pytest
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.health import problems
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
+from dynamo_ray.core.repair.pace import NEVER
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
@@ -255,9 +257,16 @@ class Loopback:
         rounds = [server.node.rounds for server in self.nodes.values()]
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(
-            not other.retries
-            and all(began > other.last_down_ms for _, began in [*other.leads, *other.follows])
-            for other in others
+            not other.queue and NEVER not in other.led.values() for other in others
+        )
+
+    async def healthy(self) -> None:
+        """Wait until the running members report no problem."""
+        servers: dict[str, Any] = {**self.nodes, **self.coordinators}
+        await until(
+            lambda: (
+                not problems({n: {"state": "up", **one.summary()} for n, one in servers.items()})
+            )
         )
 
     def differing(self, keys: Iterable[bytes]) -> list[bytes]:

@@ -30,6 +30,7 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
+from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
 from dynamo_ray.core.messages.exact import ClientExact
@@ -47,6 +48,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         super().__init__(routing)
         self.repaired = 0
         self.missed = StaleReads()
+        self.skipped = MissedCopies(may_relay=True)
+        self._fast_puts = 0
         self.speculation = Speculation()
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
@@ -102,6 +105,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self.delayed_repairs.add(key, size)
         for age in missed_ms:
             self.missed.add(age)
+
+    def on_fast_puts(self, total: int) -> None:
+        """Note the C code's count of puts. Call this also before the suspected nodes change."""
+        # The C code skips suspected owners by itself, and leaves every other failure to Python.
+        before, self._fast_puts = self._fast_puts, total
+        ring = self.routing.ring
+        for node in sorted(self.routing.suspected) if total != before else ():
+            self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
 
     def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
         # The first owner was not slow when a put began, or the fast path would not have taken it.
@@ -258,7 +269,18 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _close(self, operation: Operation) -> None:
         for call in operation.calls:
             self.speculation.on_end(call)
+        if isinstance(operation.state_machine, Put) and operation in self._groups:
+            self._note_skipped(operation, operation.state_machine)
         super()._close(operation)
+
+    def _note_skipped(self, operation: Operation, put: Put) -> None:
+        holders, ring = put.holders, self.routing.ring
+        if holders is None or holders.issuperset(operation.owners):
+            return
+        for partition in set(put.partitions):
+            for owner in ring.owners(partition):
+                if owner not in holders:
+                    self.skipped.add(owner, (partition,))
 
     def _send(self, operation: Operation, sent: NodeCall, is_awaited: bool = True) -> None:
         operation.on_sent(sent)

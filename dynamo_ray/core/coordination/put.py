@@ -11,6 +11,7 @@ known-outcomes in docs/internals/invariants.md.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 from itertools import islice
@@ -86,6 +87,19 @@ class Put:
     @property
     def has_next_owner(self) -> bool:
         return self._minting.has_next_owner
+
+    @property
+    def partitions(self) -> Sequence[int]:
+        return self._mint.partitions
+
+    @property
+    def holders(self) -> set[bytes] | None:
+        """The nodes that are known to have stored the put, or None if no version was created."""
+        if not self.minter or not self._results.live:
+            return None
+        if self._was_resent:  # an acknowledgement may be of the first state only
+            return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
+        return self._acks
 
     def start(self) -> list[OperationEffect]:
         assert self._phase is Phase.MINTING and self._w > 0

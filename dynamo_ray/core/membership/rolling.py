@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from dynamo_ray.core.membership.health import Problem, Statuses, problems
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.values import value
 
@@ -90,21 +91,49 @@ def _sort_key(role: str, name: str) -> tuple[bool, int, str]:
     return role != NODE_ROLE, len(name), name
 
 
-def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
-    """Yield a message for each reason why it is unsafe to stop a member now.
+def blocking_problems(statuses: Statuses, moving: int, n: int = 0) -> list[Problem]:
+    """Return the cluster's `problems`, without those that only a restart can cure."""
+    full = {name for name, one in statuses.items() if _is_full_of_dead_keys(one)}
 
-    `statuses` maps member names to status reports. `moving` counts the transfers in progress.
-    """
-    down = {name for name, status in statuses.items() if status["state"] != "up"}
-    for name, status in statuses.items():
-        yield from _reasons(name, status, down)
-    if moving:
-        yield f"{moving} partition copies are still being moved to other nodes"
+    def needs_restart(problem: Problem) -> bool:
+        if full and problem.kind in ("behind", "unhealed"):  # a full node may refuse what it lacks
+            status = statuses[problem.member]
+            peers = status.get("behind_with", ()) if problem.kind == "behind" else ()
+            is_stuck = status.get("progress", {}).get(problem.kind, {}).get("is_stuck", False)
+            return bool(is_stuck) and (problem.member in full or full.issuperset(peers))
+        if problem.kind == "skipped":
+            return full.issuperset(statuses[problem.member]["skipped"])
+        return problem.kind == "memory" and problem.member in full
+
+    found = [one for one in problems(statuses, moving, n) if not needs_restart(one)]
+    return found + [
+        Problem(name, "busy", f"{name} is too busy to report which release it runs")
+        for name, one in statuses.items()
+        if one["state"] == "up" and not one.get("runs", True)
+    ]
 
 
-def sole_blocker(
-    statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]
-) -> str:
+def restart_blockers(statuses: Statuses, moving: int, n: int = 0) -> Iterator[str]:
+    """Yield a message for each reason why a rolling restart must not stop a member now."""
+    return (one.text for one in blocking_problems(statuses, moving, n))
+
+
+class HealthWait:
+    """A wait for health, which times out after `limit_s` seconds without progress."""
+
+    def __init__(self, limit_s: float, now_s: float) -> None:
+        self._limit_s, self._advanced_s = limit_s, now_s
+        self._least: dict[tuple[str, str], int] = {}
+
+    def is_over(self, found: Iterable[Problem], now_s: float) -> bool:
+        # Only a new low is progress, or recurring work would prolong the wait for ever.
+        for member, kind, _, left in found:
+            if left < self._least.setdefault((member, kind), left):
+                self._least[member, kind], self._advanced_s = left, now_s
+        return now_s > self._advanced_s + self._limit_s
+
+
+def sole_blocker(statuses: Statuses, moving: int, waiting: Iterable[str]) -> str:
     """If one unhealthy member is the only obstacle to a rolling restart, return its name, else "".
 
     Only the members in `waiting`, which are still to be restarted, are considered. `statuses` maps
@@ -112,49 +141,28 @@ def sole_blocker(
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})
-        others = {other: _without(name, one) for other, one in statuses.items() if other != name}
         is_the_reason = own["state"] == "failed"
         # Stopping a member that holds hints could leave the hinted data with too few copies.
         if own["state"] == "up" and not any(own.get("hints", {}).values()):
             is_the_reason = any(name in one.get("suspected", {}) for one in statuses.values())
-        if is_the_reason and not any(restart_blockers(others, moving)):
-            return name
+        if is_the_reason:
+            others = {other: _without_hints(name, one) for other, one in statuses.items()}
+            left = blocking_problems(others | {name: {"state": GONE}}, moving)
+            # Exact keys cannot heal without that member.
+            if all(one.member == name or one.kind == "unhealed" for one in left):
+                return name
     return ""
 
 
-def _without(name: str, status: Mapping[str, Any]) -> dict[str, Any]:
-    parts = {part: dict(status.get(part, {})) for part in ("suspected", "hints")}
-    for part in parts.values():
-        part.pop(name, None)
-    return {**status, **parts}
-
-
-def _reasons(name: str, status: Mapping[str, Any], down: Collection[str]) -> Iterator[str]:
-    if status["state"] != "up":
-        reason = f" ({status['problem']})" if status.get("problem") else ""
-        yield f"{name} is {status['state']}{reason}"
-        return
-    if not status.get("runs", True):
-        yield f"{name} is too busy to report which release it runs"
-    if unreachable := sorted(status.get("suspected", {}).keys() - down):
-        yield f"{name} cannot reach {', '.join(unreachable)}"
-    if status.get("lacks") and not _is_full_of_dead_keys(status):
-        yield f"{name} does not have enough free {status['lacks']} for new data"
-    if status.get("checks_disk"):
-        yield f"{name} is still checking whether its disk is an old copy"
-    if status.get("doubted"):
-        yield f"{name} has {status['doubted']} doubted partitions that are not rebuilt yet"
-    if partitions := status.get("exact", {}).get("without_votes"):
-        yield f"{name} does not vote on exact keys of {partitions} partitions yet"
-    if hints := sum(status.get("hints", {}).values()):
-        yield f"{name} has not yet delivered {hints} hints to other nodes"
+def _without_hints(owner: str, status: Mapping[str, Any]) -> dict[str, Any]:
+    return {**status, "hints": {**status.get("hints", {}), owner: 0}}
 
 
 def _is_full_of_dead_keys(status: Mapping[str, Any]) -> bool:
     # The cure is an upgrade or a lower `times.grace_s`, and both need a rolling restart.
     keys: int = status.get("keys", 0)
     dead: int = keys - status.get("live_keys", keys)
-    return dead > DEAD_SHARE * keys and status["lacks"] == "memory"
+    return dead > DEAD_SHARE * keys and status.get("lacks") == "memory"
 
 
 def failures(

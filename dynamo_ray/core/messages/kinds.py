@@ -16,6 +16,7 @@ from __future__ import annotations
 #   LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
 #   REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 #   BOOKMARKS [report]          check disks (disk_check.py)       BOOKMARKED [report]
+#   MISSED [node, partitions]   report copies that a node missed  NOTED []
 #
 # A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
 # `complete` is False if the node may lack writes or votes that it acknowledged.
@@ -35,3 +36,4 @@ NEWS, HEARD = 44, 45
 DIGESTS, KNOWN = 46, 47
 LIST = 48
 BOOKMARKS, BOOKMARKED = 56, 57
+MISSED, NOTED = 104, 105

@@ -264,6 +264,8 @@ class Node:
         if refused is None and self._refuses_copies and isinstance(message, Merge):
             refused = READ_ONLY
         if refused is not None:
+            if isinstance(message, Merge) and not message.durable:
+                self.rounds.on_missed(message.partitions)
             return [SendReply(to, refused)]
         return self._perform(self._serve(to, message, expires_ms, now_ms, wall_ms))
 
@@ -419,6 +421,7 @@ class Node:
         self.target.on_append_failed()
         self.rebuild.on_append_failed()
         self.sync.abort()
+        self.rounds.on_absent(self._now_ms)
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
         answers = self._release() if self._answers_at_once else []
         failed = [reply for reply in self._waiting if reply.after > self._appended]

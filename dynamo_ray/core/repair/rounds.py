@@ -1,25 +1,28 @@
 """The anti-entropy schedule: which partition to compare with which owner next (Dynamo §4.7).
 
 Of any two owners of a partition, the earlier one in the preference list *leads*, which means that
-it starts a comparison every `times.repair_s` seconds. Either owner also starts one when the other
-becomes reachable again. Comparisons that an operator requests run first, and failed periodic ones
-are retried after a pause.
-"""
+it starts a comparison every `times.repair_s` seconds. Comparisons that an operator requests run
+first. After a failed comparison, that peer gets a growing pause.
 
-# The schedule is kept only in memory, so after a restart all comparisons that a node leads are due.
+If an owner may have missed writes, the partition is *behind* until a comparison with each other
+owner has begun and succeeded since. The node starts these at once, whether it leads or not.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable
+from functools import cache
+from hashlib import blake2b
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.repair.pace import NEVER
 
-REJOIN_DELAY_S = 2.0  # lets a node that is back get its hints before it is compared
-RETRY_S = 10.0
+FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
+NOTICE_S = 2.0  # within which a coordinator notices that a node is back
+FIRST_RETRY_S, MAX_RETRY_S = 0.05, 0.8
 
 
 class ComparisonTask(NamedTuple):
@@ -35,29 +38,26 @@ class ComparisonTask(NamedTuple):
 class _Peer:
     """The anti-entropy comparisons that are scheduled with one other node."""
 
-    __slots__ = ("demanded", "follows", "last_down_ms", "leads", "reachable", "retries")
-
-    def __init__(self, now_ms: int) -> None:
-        self.leads: deque[tuple[int, int]] = deque()
-        self.follows: deque[tuple[int, int]] = deque()
-        self.retries: deque[tuple[int, int, bool]] = deque()  # partition, due time, leads
+    def __init__(self, max_retry_s: float) -> None:
+        self.shared: set[int] = set()
+        self.led: dict[int, int] = {}  # when the last successful comparison began, oldest first
+        self.queue: dict[int, None] = {}  # first in, first out, so that no partition starves
+        self.behind: set[int] = set()
         self.demanded: dict[int, None] = {}
-        self.last_down_ms = now_ms
         self.reachable = False
+        self.is_all_queued = False  # all partitions are behind, and no comparison has begun since
+        self.resume_ms = self.searched_ms = NEVER
+        self.retries = Backoff(min(FIRST_RETRY_S, max_retry_s), max_retry_s)
 
-    def pop_tasks(self, partitions: Collection[int]) -> list[tuple[int, int]]:
-        out = [task for task in (*self.leads, *self.follows) if task[0] in partitions]
-        if out:
-            self.leads = deque(task for task in self.leads if task[0] not in partitions)
-            self.follows = deque(task for task in self.follows if task[0] not in partitions)
-        for partition in partitions:
-            self.demanded.pop(partition, None)
-        return out
+    def fall_behind(self, partitions: Collection[int]) -> None:
+        self.behind.update(partitions)
+        self.queue.update(dict.fromkeys(partitions))
 
-    def sort_tasks(self) -> _Peer:
-        self.leads = deque(sorted(self.leads, key=itemgetter(1)))
-        self.follows = deque(sorted(self.follows, key=itemgetter(1)))
-        return self
+    def drop(self, partition: int) -> None:
+        self.shared.discard(partition)
+        self.behind.discard(partition)
+        for tasks in (self.led, self.queue, self.demanded):
+            tasks.pop(partition, None)
 
 
 class RepairSchedule:
@@ -65,62 +65,61 @@ class RepairSchedule:
 
     def __init__(self, me: bytes, ring: Ring, repair_s: float) -> None:
         self._repair_ms = int(repair_s * 1000)
-        self._rejoin_delay_ms = int(min(REJOIN_DELAY_S, repair_s / 10) * 1000)
-        self._retry_ms = int(min(RETRY_S, repair_s / 10) * 1000)
+        self._max_pause_s = repair_s / 10
         self._me = me
+        # Each node has its own order, or several would send the same partition at the same time.
+        self._rank = cache(lambda at: blake2b(b"%d" % at + me, digest_size=8).digest())
         self._ring: Ring | None = None
         self._owned: set[int] = set()
         self._others: dict[bytes, _Peer] = {}
-        self._running: set[ComparisonTask] = set()
-        self._now_ms = NEVER
+        self._running: dict[ComparisonTask, None] = {}
+        self._now_ms = self._first_round_ms = NEVER
         self.failed = 0
         """The number of operator-requested comparisons that have failed."""
+        self.is_unused = False
+        """Whether the node is of a new cluster, and has no write yet that a peer could lack."""
+        self.has_old_coordinators = False
+        """Whether some coordinator's release does not report the copies that it skips."""
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
-        affected = {task.partition for task in self._running}
-        affected.update(at for other in self._others.values() for at, _, _ in other.retries)
+        for task in self._running:
+            other = self._others[task.node]
+            (other.demanded if task.demanded else other.queue)[task.partition] = None
+        self._running.clear()
         owned = {slot // ring.copies for slot in ring.slots_of(self._me)}
-        affected.update(
+        changed = [
             at
             for at in owned | self._owned
             if before is None or before.owners(at) != ring.owners(at)
-        )
+        ]
         self._owned = owned
-        demanded = {(task.partition, task.node) for task in self._running if task.demanded}
-        self._running.clear()
-        begun: dict[tuple[int, bytes], int] = {}
-        for node, other in self._others.items():
-            other.retries.clear()
-            demanded.update((at, node) for at in affected & other.demanded.keys())
-            begun |= {(at, node): when for at, when in other.pop_tasks(affected)}
-        for partition in sorted(affected):
-            self._add_partition(partition, ring.owners(partition), begun, demanded)
-        self._others = {
-            node: other.sort_tasks()
-            for node, other in self._others.items()
-            if other.leads or other.follows
-        }
+        for partition in sorted(changed, key=self._rank):
+            self._move(partition, before.owners(partition) if before else (), ring)
+        self._others = {node: other for node, other in self._others.items() if other.shared}
+        for other in self._others.values() if changed else ():
+            other.led = dict(sorted(other.led.items(), key=itemgetter(1)))
 
-    def _add_partition(
-        self,
-        partition: int,
-        owners: Sequence[bytes],
-        begun: Mapping[tuple[int, bytes], int],
-        demanded: Collection[tuple[int, bytes]],
-    ) -> None:
-        mine = owners.index(self._me) if self._me in owners else len(owners)
+    def _move(self, partition: int, former: Collection[bytes], ring: Ring) -> None:
+        owners = ring.owners(partition) if partition in self._owned else ()
+        for node in former:
+            if node in self._others and node not in owners:
+                self._others[node].drop(partition)
         for place, node in enumerate(owners):
-            if mine in (place, len(owners)):
+            if node == self._me:
                 continue
             if node not in self._others:
-                self._others[node] = _Peer(self._now_ms)
-            other, leads = self._others[node], mine < place
-            at = begun.get((partition, node), NEVER if leads else self._now_ms)
-            (other.leads if leads else other.follows).append((partition, at))
-            if leads and (partition, node) in demanded:
-                other.demanded[partition] = None
+                self._others[node] = _Peer(min(MAX_RETRY_S, self._max_pause_s))
+            other = self._others[node]
+            if former and partition not in other.shared:
+                other.fall_behind([partition])  # a new owner lacks what the previous one lacked
+            other.shared.add(partition)
+            if owners.index(self._me) < place:
+                other.led.setdefault(partition, NEVER)
+            else:
+                other.led.pop(partition, None)
+                other.demanded.pop(partition, None)
 
     @property
     def demanded(self) -> int:
@@ -130,6 +129,16 @@ class RepairSchedule:
     def is_urgent(self) -> bool:
         queued = any(other.demanded for other in self._others.values())
         return queued or any(task.demanded for task in self._running)
+
+    @property
+    def behind(self) -> int:
+        """The number of partitions in which this node or another owner may have missed writes."""
+        return len(set[int]().union(*(other.behind for other in self._others.values())))
+
+    @property
+    def behind_with(self) -> list[bytes]:
+        """The peers with which the partitions that are behind have yet to be compared."""
+        return [node for node, other in self._others.items() if other.behind]
 
     def status(self) -> dict[str, Any]:
         oldest_ms = self.oldest_ms
@@ -143,33 +152,52 @@ class RepairSchedule:
     @property
     def oldest_ms(self) -> int:
         """The monotonic time of the most overdue partition's last anti-entropy comparison."""
-        oldest = self._now_ms
-        for other in self._others.values():
-            if any(leads for _, _, leads in other.retries):
-                return NEVER
-            if other.leads:
-                oldest = min(oldest, other.leads[0][1])
-        return oldest
+        oldest = (next(iter(other.led.values())) for other in self._others.values() if other.led)
+        return min(oldest, default=self._now_ms)
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> None:
+        if self._now_ms == NEVER:
+            self._first_round_ms = now_ms + self._pause_ms(FIRST_ROUND_S)
+        self._now_ms = now_ms
         for node, other in self._others.items():
             other.reachable = node not in unreachable
-            if self._now_ms == NEVER:
-                other.last_down_ms = now_ms - 1
-                other.follows = deque((partition, now_ms) for partition, _ in other.follows)
             if not other.reachable:
-                other.last_down_ms = now_ms
+                self.on_interrupted(node, now_ms)
                 self.failed += len(other.demanded)
                 other.demanded.clear()
-        self._now_ms = now_ms
+
+    def on_interrupted(self, node: bytes, now_ms: int) -> None:
+        """Note that the peer `node` was unreachable until now, so that either may lack writes."""
+        if node in self._others and not self.is_unused:
+            self._after_outage(self._others[node], now_ms)
+
+    def on_absent(self, now_ms: int) -> None:
+        """Note that this node may have missed any write until now."""
+        for other in self._others.values():
+            self._after_outage(other, now_ms)
+
+    def on_missed(self, partitions: Iterable[int]) -> None:
+        """Note that this node has missed writes to `partitions`, which other owners have."""
+        missed = self._owned.intersection(partitions)
+        for other in self._others.values():
+            other.fall_behind(sorted(missed & other.shared, key=self._rank))
+
+    def _after_outage(self, other: _Peer, now_ms: int) -> None:
+        if not other.is_all_queued:
+            other.fall_behind(sorted(other.shared, key=self._rank))
+            other.is_all_queued = True
+        other.retries.reset()
+        other.resume_ms = now_ms + self._pause_ms(NOTICE_S) if self.has_old_coordinators else NEVER
+
+    def _pause_ms(self, pause_s: float) -> int:
+        return int(min(pause_s, self._max_pause_s) * 1000)
 
     def on_demand(self, partitions: Iterable[int], unreachable: frozenset[bytes]) -> list[bytes]:
         """Schedule anti-entropy for `partitions` now. Return the peers skipped as unreachable."""
         wanted = set(partitions)
         skipped_nodes = []
         for node, other in self._others.items():
-            led = [p for p, _ in other.leads] + [p for p, _, leads in other.retries if leads]
-            mine = sorted(wanted.intersection(led))
+            mine = sorted(wanted.intersection(other.led))
             if node not in unreachable:
                 other.demanded.update(dict.fromkeys(mine))
             elif mine:
@@ -183,42 +211,49 @@ class RepairSchedule:
                 del other.demanded[partition]
                 return self._take(ComparisonTask(partition, node, True, True))
         for node, other in self._others.items():
-            if other.reachable and other.last_down_ms + self._rejoin_delay_ms <= self._now_ms:
-                due = self._due(other)
-                if due is not None:
-                    # Move this owner to the end, so that no other owner waits for ever.
-                    self._others[node] = self._others.pop(node)
-                    return self._take(ComparisonTask(due[0], node, due[1], False))
+            is_ready = other.reachable and other.resume_ms <= self._now_ms
+            if is_ready and (due := self._due(node)) is not None:
+                del other.queue[due]
+                other.is_all_queued = False
+                # Move this owner to the end, so that no other owner waits for ever.
+                self._others[node] = self._others.pop(node)
+                return self._take(ComparisonTask(due, node, due in other.led, False))
         return None
 
     def _take(self, task: ComparisonTask) -> ComparisonTask:
-        self._running.add(task)
+        self._running[task] = None
         return task
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
         if task not in self._running:
             return  # the ring has changed, and `on_ring` has scheduled it again
-        self._running.remove(task)
-        other = self._others[task.node]
+        del self._running[task]
+        other, partition = self._others[task.node], task.partition
         if task.demanded:
             self.failed += not is_done
         elif is_done:
-            (other.leads if task.leads else other.follows).append((task.partition, began_ms))
+            other.retries.reset()
+            if other.led.pop(partition, None) is not None:
+                other.led[partition] = began_ms
+            if partition not in other.queue:  # else it fell behind again during the comparison
+                other.behind.discard(partition)
         else:
-            other.retries.append((task.partition, self._now_ms + self._retry_ms, task.leads))
+            other.queue[partition] = None
+            pause_ms = self._pause_ms(other.retries.next_s())
+            other.resume_ms = max(other.resume_ms, self._now_ms + pause_ms)
 
-    def _due(self, other: _Peer) -> tuple[int, bool] | None:
-        turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
-        overdue_ms = turn_ms - other.leads[0][1] if other.leads else -1
-        # A comparison that the peer's outage calls for has been due since the peer came back.
-        missed = [q for q in (other.leads, other.follows) if q and q[0][1] <= other.last_down_ms]
-        back_ms = self._now_ms - other.last_down_ms if missed else 0
-        # Whichever is more overdue goes first, so failing partitions cannot starve the others.
-        if other.retries and self._now_ms - other.retries[0][1] >= max(back_ms, overdue_ms):
-            partition, _, leads = other.retries.popleft()
-            return partition, leads
-        if missed:  # before the periodic ones, which may always be overdue
-            return missed[0].popleft()[0], missed[0] is other.leads
-        if overdue_ms >= 0:
-            return other.leads.popleft()[0], True
-        return None
+    def _due(self, node: bytes) -> int | None:
+        """Queue the next periodic comparison with `node` if it is due. Return the queue's first."""
+        other = self._others[node]
+        is_searched = other.queue and other.searched_ms == self._now_ms  # slow with a long queue
+        if self._now_ms >= self._first_round_ms and not is_searched:
+            other.searched_ms = self._now_ms
+            for partition, began_ms in other.led.items():
+                if began_ms + self._repair_ms > self._now_ms:
+                    break
+                if partition in other.queue:
+                    continue
+                if ComparisonTask(partition, node, True, False) not in self._running:
+                    other.queue[partition] = None
+                    break
+        return next(iter(other.queue), None)

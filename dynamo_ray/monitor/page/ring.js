@@ -67,7 +67,7 @@ function told() {
 
 function table() {
   const up = copiesUp(), {n, r, w} = ring.settings;
-  const means = copies => copies === n ? "complete" : copies >= r && copies >= w ? "reads and writes go on"
+  const means = copies => copies === n ? "all owners" : copies >= r && copies >= w ? "reads and writes go on"
     : copies >= r ? "writes need stand-ins" : copies ? "reads may miss writes" : "reads fail";
   const rows = up.map((partitions, copies) => [copies, partitions]).filter(([copies, partitions]) => partitions || copies === n).reverse();
   fill($("up"), rows, () => element("tr", {}, element("th", {scope: "row"}), element("td"), element("td")), (row, [copies, partitions]) => {

@@ -362,8 +362,15 @@ class CoordinatorFastPath:
             finally:
                 self._is_draining = False
         self._has_routes = False
+        self._count_puts()
+
+    def _count_puts(self) -> None:
+        _, (puts, _), *_ = self.stats()
+        self._server.coordinator.on_fast_puts(puts)
 
     def on_tick(self, now: float) -> None:
+        if self._server.detector.suspected:
+            self._count_puts()
         tick_s = self._server.settings.times.tick_s
         if self._compiled.in_flight:
             self._compiled.fall_back_if_late(now, tick_s)

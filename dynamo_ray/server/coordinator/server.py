@@ -20,6 +20,7 @@ from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.missed_copies import RELAY_EVERY_S
 from dynamo_ray.core.membership.pool import find_leave_record, leave_record
 from dynamo_ray.core.messages.encoding import (
     NEEDS_UPGRADE,
@@ -53,6 +54,7 @@ from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import reply_to, wall_ms
+from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
@@ -238,6 +240,7 @@ class CoordinatorServer(SlowPath):
         self.exact.on_tick(now)
         self.watches.on_tick(now)
         self._features.on_tick()
+        report_missed(self, self.coordinator.skipped, now)
         for service in self.add_ons:
             service.on_tick(now)
 
@@ -259,6 +262,8 @@ class CoordinatorServer(SlowPath):
         for service in self.add_ons:
             service.close()
         self._reset_fast_path()
+        # The last reports cannot wait for their turn.
+        report_missed(self, self.coordinator.skipped, runtime.monotonic() + RELAY_EVERY_S)
         self.ordinary.close()
         self.exact.close()
         self.watches.stop()
@@ -276,6 +281,7 @@ class CoordinatorServer(SlowPath):
         known["in_flight"] = self.in_flight
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
+        known["skipped"] = sorted(map(self._name, self.coordinator.skipped.owners))
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
         if published_configs(self.connected_nodes()) - {config_bits(self.config.revision)}:
             known["advice"].append(MIXED_SETTINGS)

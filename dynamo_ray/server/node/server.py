@@ -32,7 +32,7 @@ from dynamo_ray.core.messages.effects import (
 )
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import check_epoch
-from dynamo_ray.core.messages.kinds import BOOKMARKS, COPY, LIST, REPAIR, REPAIRED, SCAN
+from dynamo_ray.core.messages.kinds import BOOKMARKS, COPY, LIST, MISSED, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.repair import Confirm, Copy
@@ -52,6 +52,7 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
+from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.server.node.inline_writes import InlineWrites
@@ -106,7 +107,9 @@ class NodeServer(Member):
         self._features = NodeFeatureNegotiation(self, log, self.start_voting)
         self._backups = BackupDriver(self, log)
         self._commands = CommandDriver(self, self.node, self._on_request)
-        if storage.store.earlier_incarnation or storage.store.doubted:  # not a new cluster
+        is_new_cluster = not storage.store.earlier_incarnation and not storage.store.doubted
+        self._health = HealthDriver(self, self.node, self._name, is_new_cluster)
+        if not is_new_cluster:
             times = config.settings.times
             probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
             self.time.machine.probation_until_s = runtime.monotonic() + probation_s
@@ -141,6 +144,9 @@ class NodeServer(Member):
             return
         if kind == BOOKMARKS:
             self.disk_check.on_request(connection, call, fields)
+            return
+        if kind == MISSED:
+            self._health.on_report(connection, call, fields)
             return
         if not self.disk_check.may_serve:
             reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
@@ -370,6 +376,7 @@ class NodeServer(Member):
 
     def _tick_node(self) -> None:
         unreachable = self._unreachable()
+        self._health.on_tick()
         self._prepare_removals(unreachable)
         self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
         now = asyncio.get_running_loop().time()
@@ -405,6 +412,7 @@ class NodeServer(Member):
 
     def on_view(self, ring_changed: bool) -> None:
         self.node.on_placement(self.placement)
+        self._health.on_view()
         self._incoming.on_view()
         self._features.on_view()
         self.node.replica.knows_time |= bool(self.time.offset_s)
@@ -417,6 +425,7 @@ class NodeServer(Member):
 
     def _on_up(self, node: bytes) -> None:
         self.node.contact.on_interrupted([node])  # no tick may have seen it as unreachable
+        self.node.rounds.on_interrupted(node, monotonic_ms())
         super()._on_up(node)
         self.on_suspicion(frozenset())
 
@@ -431,8 +440,7 @@ class NodeServer(Member):
     def summary(self) -> dict[str, Any]:
         replica, summary = self.node.replica, super().summary()
         summary["advice"] += self.disk_check.advice(self._name)
-        return {
-            **summary,
+        summary |= {
             "state": self._state(),
             "pid": runtime.process_id(),
             "lane": "Python" if self.fast_path is None else "native",
@@ -458,6 +466,7 @@ class NodeServer(Member):
             **self._exact_keys.status(),
             **self.housekeeping.status(),
         }
+        return self._health.complete(summary)
 
     def metrics(self) -> dict[str, Rows]:
         logs = {"data": self.storage, "exact": self._registers.log}

@@ -12,7 +12,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.exact import Operate
-from dynamo_ray.core.messages.kinds import KNOWN, NEWS
+from dynamo_ray.core.messages.kinds import KNOWN, MISSED, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
@@ -378,15 +378,15 @@ class Witness:
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
-        # Prefix queries, operations on exact keys and retried mints are exempt, because
-        # coordinators expect that an old node may refuse them.
+        # Prefix queries, operations on exact keys, retried mints and reports of missed copies are
+        # exempt, because coordinators expect that an old node may refuse them.
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, *CHECKED_AT_SENDER):
+            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, MISSED, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_sent(self, receiver: NodeHost, kind: int) -> None:

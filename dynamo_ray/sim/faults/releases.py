@@ -9,10 +9,11 @@ from typing import Any, get_args
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
-from dynamo_ray.core.messages.kinds import BOOKMARKS
+from dynamo_ray.core.messages.kinds import BOOKMARKS, MISSED
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
     Accept,
@@ -48,6 +49,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     Accept.KIND: Level.BULK_ROUNDS,
     BOOKMARKS: Level.EARLY_REMOVAL,
     **{one.KIND: Level.BLOCKS for one in get_args(HealingRequest)},
+    MISSED: Level.BLOCKS,
     **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
@@ -106,7 +108,7 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
 
     @patches.wrap(NodeServer, "summary")
     def summary(original: Any, self: NodeServer) -> dict[str, Any]:
-        since = {"lane": Level.DELTAS, "exact": Level.EXACT}
+        since = {"lane": Level.DELTAS, "exact": Level.EXACT, "behind": Level.BLOCKS}
         hidden = {name for name, level in since.items() if get_level() < level}
         return {name: one for name, one in original(self).items() if name not in hidden}
 
@@ -128,6 +130,11 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
         original(self, placement)
         if get_level() < Level.BLOCKS:
             self.without_blocks = frozenset(one.node for one in placement.ring.members)
+
+    @patches.wrap(MissedCopies, "add")
+    def add_missed(original: Any, *args: Any) -> None:
+        if get_level() >= Level.BLOCKS:
+            original(*args)
 
     def if_checks_disks(original: Any, *args: Any) -> Any:
         return original(*args) if get_level() >= Level.EARLY_REMOVAL else None

@@ -175,3 +175,27 @@ def test_status_includes_warnings_reported_by_coordinators() -> None:
     pool = [{"name": "c1", "advice": ["c1: renew it", "restart"]}]
     known = Status("c", "00", 1, 1, 1, 8, "written", [node_with(1, advice=["n1: renew it"])], pool)
     assert [*status_warnings._advice(known)] == ["n1, c1: renew it", "restart"]
+
+
+def test_status_shows_the_progress_of_a_recovery_and_the_limit_that_slows_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    progress = {"behind": {"left": 64, "total": 256, "left_s": 12.0, "is_stuck": False}}
+    limits = {"limits.repair_bytes": 8 << 20}
+    slow = node_with(3, behind=64, progress=progress, rate_limits=limits, limited_by=[*limits])
+    text = shown(capsys, node_with(1), node_with(2), slow)
+    assert "DEGRADED" in text and "missed writes (75 % done, about 12 s to go)" in text
+    assert "`dynamo-ray settings limits.repair_bytes=256MiB`" in text
+
+
+@pytest.mark.parametrize(("second", "is_lost"), [(7, True), (8, False)])
+def test_status_points_to_accept_loss_only_if_most_owners_of_a_partition_lack_votes(
+    capsys: pytest.CaptureFixture[str], second: int, is_lost: bool
+) -> None:
+    lacking = [
+        node_with(number, exact={"without_votes": 1}, missing_votes=[partition])
+        for number, partition in ((1, 7), (2, second))
+    ]
+    text = shown(capsys, *lacking, node_with(3))
+    assert "DEGRADED" in text and "that are down" not in text
+    assert ("repair accept-loss" in text) == is_lost

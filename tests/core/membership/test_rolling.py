@@ -10,7 +10,9 @@ import pytest
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     GONE,
+    HealthWait,
     MemberState,
+    blocking_problems,
     failures,
     in_order,
     restart_blockers,
@@ -56,6 +58,10 @@ def test_healthy_cluster_allows_a_rolling_restart() -> None:
         ({"suspected": {"n1": 3.0}}, "n2 cannot reach n1"),
         ({"runs": ""}, "n2 is too busy to report which release it runs"),
         ({"lacks": "memory"}, "n2 does not have enough free memory for new data"),
+        ({"behind": 5}, "n2 has yet to compare 5 partitions for missed writes"),
+        ({"skipped": ["n1"]}, "n2 reports missed writes to n1"),
+        ({"exact": {"unhealed": 2}}, "n2 has yet to heal the exact keys of 2 partitions"),
+        ({"checks_disk": True}, "n2 is still checking whether its disk is an old copy"),
         ({"doubted": 7}, "n2 has 7 doubted partitions that are not rebuilt yet"),
         ({"hints": {"n1": 2, "n3": 1}}, "n2 has not yet delivered 3 hints to other nodes"),
         ({"exact": {"without_votes": 4}}, "n2 does not vote on exact keys of 4 partitions yet"),
@@ -76,6 +82,28 @@ def test_transfers_block_a_rolling_restart() -> None:
     ]
 
 
+def test_wait_for_health_times_out_only_without_a_new_low() -> None:
+    wait = HealthWait(10, 0)
+    found = [blocking_problems({"n1": {**UP, "behind": left}}, 0) for left in (9, 8, 7, 9, 7)]
+    assert [wait.is_over(one, 9 * at) for at, one in enumerate(found)] == [False] * 4 + [True]
+
+
+@pytest.mark.parametrize(
+    ("is_stuck", "peer", "blocks"), [(True, "n1", False), (False, "n1", True), (True, "n3", True)]
+)
+def test_restart_does_not_wait_for_writes_that_a_node_full_of_dead_keys_refuses(
+    is_stuck: bool, peer: str, blocks: bool
+) -> None:
+    full = {**UP, "lacks": "memory", "keys": 100, "live_keys": 10}
+    other = {
+        **UP,
+        "behind": 1,
+        "behind_with": [peer],
+        "progress": {"behind": {"is_stuck": is_stuck}},
+    }
+    assert any(restart_blockers({"n1": full, "n2": other, "n3": UP}, 0)) == blocks
+
+
 DEAF = {**UP, "suspected": {"n1": 9.0}, "hints": {"n1": 4}}
 FAILED = {"state": "failed", "problem": "a certificate"}
 
@@ -87,6 +115,8 @@ FAILED = {"state": "failed", "problem": "a certificate"}
         ({"n1": UP, "n2": DEAF, "n3": DEAF}, 0, "n1"),
         ({"n1": {"state": "down"}, "n2": UP}, 0, ""),  # Ray restarts it automatically
         ({"n1": {"state": "recovering"}, "n2": DEAF}, 0, ""),
+        ({"n1": FAILED, "n2": {**UP, "behind": 1, "behind_with": ["n1"]}}, 0, "n1"),
+        ({"n1": FAILED, "n2": {**UP, "behind": 1, "behind_with": ["n1", "n3"]}}, 0, ""),
         ({"n1": FAILED, "n2": UP}, 3, ""),
         ({"n1": FAILED, "n2": {"state": "down"}, "n3": UP}, 0, ""),
         ({"n1": FAILED, "n2": {**UP, "doubted": 1}}, 0, ""),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -18,7 +19,7 @@ MEMBERS = tuple(Member(n, n.decode()[:1]) for n in (A, B, C))
 # A is the first owner of partitions 0 and 1.
 RING = Ring(4, 3, MEMBERS, (A, B, C, A, B, C, C, B, A, B, A, C))
 NOBODY: frozenset[bytes] = frozenset()
-REPAIR_S, QUIET_MS, AGAIN_MS = 100.0, 2_000, 10_000
+REPAIR_S, QUIET_MS, AGAIN_MS = 100.0, 2_000, 800
 
 
 def rounds(me: bytes = A, now_ms: int = 0) -> RepairSchedule:
@@ -48,7 +49,7 @@ LED = {(0, B), (0, C), (1, B), (1, C), (3, C)}
 
 def test_each_pair_of_replicas_compares_merkle_trees_once_per_repair_interval() -> None:
     of = rounds()
-    assert taken(of, QUIET_MS - 2) == []  # hints get time to be delivered first
+    assert taken(of, QUIET_MS - 2) == []
     assert of.oldest_ms == NEVER
     assert pairs(taken(of, QUIET_MS)) == LED
     assert of.oldest_ms == QUIET_MS
@@ -65,8 +66,9 @@ def test_node_compares_merkle_trees_with_a_peer_soon_after_the_peer_is_reachable
     away = frozenset({B})
     assert taken(of, 5_000, away) == []
     assert taken(of, 6_000, away) == []
-    assert taken(of, 6_000 + QUIET_MS - 1) == []
-    back = taken(of, 6_000 + QUIET_MS)
+    assert (of.behind, of.behind_with) == (4, [B])
+    back = taken(of, 6_001)
+    assert of.behind == 0
     assert pairs(back) == {(0, B), (1, B), (2, B), (3, B)}
     assert {task.partition for task in back if not task.leads} == {2, 3}
     assert taken(of, 20_000) == []
@@ -82,13 +84,45 @@ def test_merkle_comparison_is_repeated_if_the_peer_became_unreachable_while_it_r
     assert (task.partition, task.node) in pairs(taken(of, 9_000))
 
 
-def test_failed_merkle_comparison_is_retried_after_a_pause() -> None:
+def test_failed_comparisons_are_retried_after_growing_pauses_and_stay_behind() -> None:
     of = rounds()
-    assert pairs(taken(of, QUIET_MS, done=False)) == LED
-    assert of.oldest_ms == NEVER
-    assert taken(of, QUIET_MS + AGAIN_MS - 1) == []
-    assert pairs(taken(of, QUIET_MS + AGAIN_MS)) == LED
-    assert of.oldest_ms == QUIET_MS + AGAIN_MS
+    of.on_interrupted(B, 0)
+    tried = [now_ms for now_ms in range(0, 2_000, 10) if taken(of, now_ms, done=False)]
+    assert tried == [0, 50, 150, 350, 750, 1550]
+    assert (of.behind, of.oldest_ms) == (4, NEVER)
+    assert pairs(taken(of, 1550 + AGAIN_MS)) >= LED
+    assert (of.behind, of.oldest_ms) == (0, 1550 + AGAIN_MS)
+
+
+def test_partition_is_behind_until_compared_with_each_owner_since_the_last_miss() -> None:
+    of = rounds()
+    of.on_missed([2])
+    early = of.next()
+    assert early is not None and of.behind == 1
+    of.on_missed([2])
+    of.on_end(early, 0, True)
+    for _ in (B, C):
+        task = of.next()
+        assert of.behind == 1 and task
+        of.on_end(task, 0, True)
+    assert of.behind == 0 and of.next() is None
+
+
+def test_comparisons_wait_until_coordinators_of_an_earlier_release_have_noticed_a_return() -> None:
+    of = rounds()
+    of.has_old_coordinators = True
+    of.on_absent(100)
+    assert taken(of, 99 + QUIET_MS) == [] and of.behind == 4
+    assert len(taken(of, 100 + QUIET_MS)) == 8 and of.behind == 0
+
+
+def test_each_node_has_its_own_fixed_order_of_partitions() -> None:
+    def order(me: bytes) -> tuple[int, ...]:
+        of = RepairSchedule(me, Ring(16, 3, MEMBERS, (A, B, C) * 16), REPAIR_S)
+        of.on_absent(0)
+        return tuple(task.partition for task in taken(of, 0))
+
+    assert len({order(me) for me in (A, A, B, C)}) == 3
 
 
 def test_merkle_comparisons_alternate_between_the_other_owners() -> None:
@@ -169,47 +203,30 @@ _rings = st.lists(st.lists(_owners, min_size=4, max_size=4), min_size=2, max_siz
 
 @pytest.mark.extended
 @given(_rings, st.randoms(use_true_random=False))
-def test_ring_change_keeps_the_anti_entropy_schedule_of_each_owner_pair(
+def test_ring_change_keeps_what_is_behind_and_adds_each_new_pair_of_owners(
     changes: list[list[tuple[bytes, ...]]], chance: Any
 ) -> None:
-    """After each ring change, the queues match ones rebuilt from the remaining owner pairs."""
+    def shared(ring: Ring) -> set[tuple[int, bytes]]:
+        owned = [at for at in range(4) if A in ring.owners(at)]
+        return {(at, node) for at in owned for node in ring.owners(at) if node != A}
+
     rings = [Ring(4, 3, FIVE, sum(rows, ())) for rows in changes for _ in range(2)]
-    of = RepairSchedule(A, rings[0], REPAIR_S)
-    compared: dict[tuple[int, bytes], int] = {}
-    for turn_of, ring in enumerate(rings, start=1):
+    of, behind = RepairSchedule(A, rings[0], REPAIR_S), set[tuple[int, bytes]]()
+    for turn, (before, ring) in enumerate(pairwise(rings)):
         of.on_ring(ring)
-        now_ms = turn_of * (QUIET_MS + 1)
-        of.on_tick(now_ms, NOBODY)
-        shared = {
-            (at, node): ring.owners(at).index(A) < ring.owners(at).index(node)
-            for at in range(4)
-            for node in ring.owners(at)
-            if A in ring.owners(at) and node != A
-        }
-        queued = [
-            ((at, node), (leads, when))
-            for node, other in of._others.items()
-            for leads, queue in ((True, other.leads), (False, other.follows))
-            for at, when in queue
-        ]
-        assert {pair: leads for pair, (leads, _) in queued} == shared
-        assert len(queued) == len(shared)
-        for pair, (_, when) in queued:
-            assert when == compared.get(pair, when)
-        assert all(
-            list(o.leads) == sorted(o.leads, key=lambda t: t[1]) for o in of._others.values()
-        )
-        compared = {pair: when for pair, (_, when) in queued}
+        behind = (behind & shared(ring)) | (shared(ring) - shared(before))
+        of.on_tick(now_ms := turn * QUIET_MS, NOBODY)
         for task in [task for task in (of.next() for _ in range(6)) if task is not None]:
-            compared.pop((task.partition, task.node))
+            assert pairs([task]) <= shared(ring)
             if chance.random() < 0.6:
-                of.on_end(task, now_ms, is_done=chance.random() < 0.7)
-                if (task.partition, task.node) in {
-                    (at, node)
-                    for node, other in of._others.items()
-                    for at, _ in (*other.leads, *other.follows)
-                }:
-                    compared[task.partition, task.node] = now_ms
+                of.on_end(task, now_ms, is_done := chance.random() < 0.7)
+                behind -= pairs([task] * is_done)
+        assert of.behind == len({at for at, _ in behind})
+    of.on_ring(ring)
+    assert pairs(taken(of, 50_000)) >= behind and of.behind == 0
+    assert taken(of, 60_000) == []
+    led = {(at, n) for at, n in shared(ring) if ring.owners(at).index(A) < ring.owners(at).index(n)}
+    assert pairs(taken(of, 150_000)) == led
 
 
 def test_partition_that_keeps_failing_does_not_starve_the_others() -> None:
@@ -273,4 +290,4 @@ def test_node_whose_rounds_are_always_overdue_compares_all_partitions_after_an_o
         assert task is not None
         schedule.on_end(task, now_ms, True)
         compared.append(task.partition)
-    assert compared == [0, 1, 2, 3, 0, 1]
+    assert sorted(compared[:4]) == [0, 1, 2, 3] and sorted(compared[4:]) == [0, 1]

@@ -99,6 +99,7 @@ def test_full_cluster_refuses_new_data_but_serves_other_requests(
             assert {type(one) for one in errors} == {ClusterFullError}, "wrong error type"
             await client.delete_many([f"key:{number}" for number in range(1, 50)])
             await until(lambda: not any(n.node.admission.shortage for n in cluster.nodes.values()))
+            await cluster.healthy()
             assert (await status_of(cluster, client)).healthy
             await client.put("new", VALUE)
 

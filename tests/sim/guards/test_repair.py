@@ -85,13 +85,8 @@ def nothing_is_marked(patch: Patch) -> None:
 
 
 def downtime_ignored(patch: Patch) -> None:
-    def on_tick(self: rounds.RepairSchedule, now_ms: int, unreachable: frozenset[bytes]) -> None:
-        original(self, now_ms, unreachable)
-        for other in self._others.values():
-            other.last_down_ms = 0
-
-    original = rounds.RepairSchedule.on_tick
-    patch.setattr(rounds.RepairSchedule, "on_tick", on_tick)
+    for event in ("on_interrupted", "on_absent", "on_missed"):
+        patch.setattr(rounds.RepairSchedule, event, lambda *rest: None)
 
 
 def hints_not_redirected(patch: Patch) -> None:

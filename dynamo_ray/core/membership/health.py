@@ -1,0 +1,93 @@
+"""The one answer to "may the next node be taken down?", computed from the members' statuses.
+
+A cluster is healthy if `problems` finds none. `status`, the live page, the metrics and rolling
+restarts all ask it. A field that an earlier release does not report counts as no problem.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+Statuses = Mapping[str, Mapping[str, Any]]
+WORK = {
+    "doubted": "{} has {:,} doubted partitions that are not rebuilt yet",
+    "behind": "{} has yet to compare {:,} partitions for missed writes",
+    "votes": "{} does not vote on exact keys of {:,} partitions yet",
+    "unhealed": "{} has yet to heal the exact keys of {:,} partitions",
+    "hints": "{} has not yet delivered {:,} hints to other nodes",
+    "transfers": "{} has yet to move {:,} partition copies to other nodes",
+}
+"""The kinds of work that a node finishes by itself, with their descriptions."""
+
+
+class Problem(NamedTuple):
+    """A reason why a cluster is not healthy. `left` is the amount of work that will end it."""
+
+    member: str  # empty if it concerns the whole cluster
+    kind: str
+    text: str
+    left: int = 0
+
+
+def work_left(status: Mapping[str, Any]) -> dict[str, int]:
+    """Return the amount of each kind of `WORK` in a member's status."""
+    exact = status.get("exact", {})
+    return {
+        "doubted": status.get("doubted", 0),
+        "behind": status.get("behind", 0),
+        "votes": exact.get("without_votes", 0),
+        "unhealed": exact.get("unhealed", 0),
+        "hints": sum(status.get("hints", {}).values()),
+        "transfers": status.get("handover", {}).get("left", 0),
+    }
+
+
+def problems(statuses: Statuses, moving: int = 0, n: int = 0) -> list[Problem]:
+    """Return all reasons why it is unsafe to stop a member now.
+
+    `statuses` maps member names to status reports, and `moving` counts the requested transfers.
+    `n` is the number of copies, without which lost votes look like votes that are being copied.
+    """
+    down = {name for name, status in statuses.items() if status["state"] != "up"}
+    found = [one for name, status in statuses.items() for one in _of_member(name, status, down)]
+    if lost := _lost_votes(statuses, n):
+        text = (
+            f"exact keys of {lost:,} partitions are refused, because most of their owners have lost"
+            " their votes; `dynamo-ray repair accept-loss` goes on with what is left, but may lose"
+            " writes"
+        )
+        found.append(Problem("", "lost votes", text, lost))
+    if moving and not any(one.kind == "transfers" for one in found):
+        text = f"{moving} partition copies are still being moved to other nodes"
+        found.append(Problem("", "transfers", text, moving))
+    return found
+
+
+def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> Iterator[Problem]:
+    if name in down:
+        reason = f" ({status['problem']})" if status.get("problem") else ""
+        yield Problem(name, "state", f"{name} is {status['state']}{reason}")
+    elif lacks := status.get("lacks"):
+        yield Problem(name, lacks, f"{name} does not have enough free {lacks} for new data")
+    suspected = status.get("suspected", {}).keys()
+    if unreachable := sorted(suspected - down):
+        yield Problem(name, "link", f"{name} cannot reach {', '.join(unreachable)}")
+    if status.get("checks_disk"):
+        yield Problem(name, "check", f"{name} is still checking whether its disk is an old copy")
+    # What only waits for a node that is away is part of that node's problem.
+    away, work = {*down, *suspected}, work_left(status)
+    if skipped := [one for one in status.get("skipped", ()) if one not in away]:
+        yield Problem(name, "skipped", f"{name} reports missed writes to {', '.join(skipped)}")
+    if (peers := status.get("behind_with")) and away.issuperset(peers):
+        del work["behind"]
+    for kind, left in work.items():
+        if left:
+            yield Problem(name, kind, WORK[kind].format(name, left), left)
+
+
+def _lost_votes(statuses: Statuses, n: int) -> int:
+    """Return the number of partitions whose exact keys wait for `repair accept-loss`."""
+    lacking = Counter(at for one in statuses.values() for at in one.get("missing_votes", ()))
+    return sum(owners > n // 2 for owners in lacking.values()) if n > 1 else 0
