@@ -26,6 +26,8 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.replica import Replica
 
+SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096  # bound the time that counts as work
+
 
 class Schedule(Protocol):
     @property
@@ -58,7 +60,7 @@ class AntiEntropy:
         self._steps: Steps[None] | None = None
         self._request: NodeRequest | None = None
         self._now_ms = self._sent_ms = NEVER
-        self._comparisons = 0
+        self._comparisons = self._moved_before = 0
 
     @property
     def delay_ms(self) -> int:
@@ -84,9 +86,13 @@ class AntiEntropy:
         self._request = None
         self._now_ms = max(self._now_ms, now_ms)
         self._limiter.on_tick(self._now_ms)
-        if not self._schedule.is_urgent:
-            self._limiter.spend(0, self._now_ms - self._sent_ms)
+        took_ms, is_urgent = self._now_ms - self._sent_ms, self._schedule.is_urgent
         effects = self._resume(self.current, reply)
+        if self._direction is not Direction.PUSH:  # a transfer is in no hurry, as all copies exist
+            # A small message that waited behind clients' requests has given way to them already.
+            size = self.traffic.bytes_moved - self._moved_before
+            took_ms = min(took_ms, SMALL_MESSAGE_MS + size // MIN_BYTES_PER_MS)
+        self._limiter.spend(0, 0 if is_urgent else took_ms)
         return self.advance() if effects is None else effects
 
     def status(self) -> dict[str, Any]:
@@ -104,6 +110,7 @@ class AntiEntropy:
             current = self.current or self._begin()
             if current is None or not self._limiter.allows(self._schedule.is_urgent):
                 break
+            self._moved_before = self.traffic.bytes_moved
             is_doubted = current.task.partition in self._replica.doubted
             if is_doubted and self._direction is not Direction.PULL:
                 self._finish(current, False)  # repair/rebuild.py must restore it first

@@ -78,6 +78,7 @@ class HealthDriver:
             "doubted": len(node.replica.in_doubt),
             "hints": len(node.replica.hints),
             "votes": len(self._without_votes()),
+            "unhealed": node.healer.status()["unhealed"] if node.healer is not None else 0,
             "transfers": node.source.status(self._name)["left"],
         }
 

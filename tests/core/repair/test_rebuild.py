@@ -147,14 +147,29 @@ def test_rebuild_takes_the_share_of_the_time_that_clients_leave(rebuilding, shar
     world.nodes[A].on_inline_served()
     times = []
 
-    def take_10_ms(message):
-        world.now_ms += 10
+    def take_2_ms(message):
+        world.now_ms += 2
         world.nodes[A].on_inline_served()
         times.append(world.now_ms)
 
-    world.on_sent = take_10_ms
+    world.on_sent = take_2_ms
     assert is_rebuilt(world, 15)
-    assert 10 * len(times) / (times[-1] - times[0]) == pytest.approx(share, rel=0.1)
+    assert 2 * len(times) / (times[-1] - times[0]) == pytest.approx(share, rel=0.1)
+
+
+def test_rebuild_does_not_pause_for_the_time_that_small_messages_wait_at_a_busy_peer(rebuilding):
+    world = rebuilding({B: keys(40)})
+    world.nodes[A].spare.share = 0.2
+
+    def wait(message):
+        world.now_ms += 50
+        world.nodes[A].on_inline_served()
+
+    world.on_sent = wait
+    wait(None)
+    while world.held(A) != keys(40):
+        world.tick(A)
+        assert world.now_ms < 2000
 
 
 @pytest.mark.parametrize(("has_clients", "parallel"), [(False, MAX_PARALLEL), (True, 1)])
