@@ -22,7 +22,7 @@ from dynamo_ray.admin.status import NodeStatus, Status
 
 VICTIM = "n2"
 SUSPECT_S, EXPIRE_S = 3, 13  # until all avoid a hung node, and until its queued requests expire
-POLL_S = 0.2
+POLL_S = 0.4  # each status costs the nodes some milliseconds
 CHECKED_BATCHES = 25
 
 

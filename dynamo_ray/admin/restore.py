@@ -45,6 +45,7 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
+from dynamo_ray.core.messages.kinds import MISSED, NOTED
 from dynamo_ray.core.messages.messages import (
     TRANSIENT,
     Code,
@@ -209,8 +210,19 @@ class _Restorer:
         finally:
             for task in tasks:
                 task.cancel()
+            await self._report_missed()
         self._result.behind = self._failed_names()
         return self._result
+
+    async def _report_missed(self) -> None:
+        """Have the nodes that missed batches catch up. The cluster is not healthy until then."""
+        ring = self._nodes.ring
+        others = [one.node for one in ring.members if one.node not in self._failed]
+        for failed in () if self._dry_run else sorted(self._failed):
+            for node in [*others, failed]:  # another node passes the report on
+                reply = await self._nodes.ask(node, MISSED, (failed, list(range(ring.partitions))))
+                if reply is not None and reply[0] == NOTED:
+                    break
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the current states of the backed-up keys `saved`, read from all nodes.

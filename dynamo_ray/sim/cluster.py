@@ -183,7 +183,7 @@ class SimCluster(Hosts):
             if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
                 if isinstance(sender := self.members.get(stream.other.host), NodeHost):
                     witness_of(sender).delivered_to |= dict.fromkeys(request.keys, stream.host)
-        if frame.kind in CHECKED_AT_SENDER:
+        if frame.kind in CHECKED_AT_SENDER and isinstance(self.members.get(stream.host), NodeHost):
             if isinstance(receiver := self.members.get(stream.other.host), NodeHost):
                 witness_of(self.node(stream.host)).check_sent(receiver, frame.kind)
         if frame.kind == ClientRange.KIND:

@@ -28,7 +28,7 @@ class StateLoader:
         self.hints: dict[bytes, bytes] = {}
         self._on_replaced = on_replaced
         # Each key's (partition, state) according to the log records that the snapshot already
-        # covers.
+        # covers, unless it is the snapshot's.
         self._covered: dict[bytes, tuple[int, bytes]] = {}
 
     def apply(self, columns: Columns) -> None:
@@ -112,7 +112,8 @@ class StateLoader:
             before = self._covered.pop(key, None)
             logged = before and before[1]
             state, replaces = merge_record(logged, record) if record is not None else (None, True)
-            if state is not None:
+            # A state that the snapshot has needs no second copy, and most keys have only that one.
+            if state is not None and state != self.maps[partition].get(key):
                 self._covered[key] = partition, state
             if before is not None and replaces:
                 self._on_replaced(key, before[1], state)

@@ -248,3 +248,36 @@ def test_new_cluster_is_healed_within_a_few_ticks():
         run.begin()
         run.world.run(5 * PLAN.tick_s)
         assert not run.cluster.run(1, lambda: total(run, "unhealed") > 0)
+
+
+def test_slow_rebuild_of_ordinary_keys_does_not_hold_up_the_votes():
+    with Run(1, replace(PLAN, partitions=16), ()) as run:
+        run.begin()
+        put(run, b"old")
+        nodes = run.cluster.nodes
+        worker, lost = Worker(run.cluster, "loader"), nodes[2]
+
+        async def load():
+            await worker.client.put_many(dict.fromkeys(KEYS, bytes(15_000)))
+
+        worker.start(load())
+        run.world.run(3)
+        lost.stop()
+        lost.damage("wipe", "")
+        lost.start()
+        assert run.cluster.run(5, lambda: lost.is_serving)
+        for node in nodes:
+            node.node.on_rate_limits(30_000, 1)
+        assert run.cluster.run(6, lambda: len(lost.node.exact.acceptor.voting) == 16)
+        assert len(lost.replica.in_doubt) > 4
+
+
+@pytest.mark.extended
+def test_cutoffs_are_cleared_soon_after_an_owner_was_full_for_long():
+    with started(partitions=1, tombstone_ms=8000) as (run, *nodes):
+        nodes[2].fill(True)
+        play(run, lambda exact: exact.delete_many(KEYS))
+        run.world.run(50)
+        assert nodes[0].node.exact.acceptor.cutoffs
+        nodes[2].fill(False)
+        assert run.cluster.run(8, lambda: not any(x.node.exact.acceptor.cutoffs for x in nodes))

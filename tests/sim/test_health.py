@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.admin.restore import ClusterInternals, _Restorer, peer_connections
 from dynamo_ray.core.membership.health import problems
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.messages.messages import Merge
@@ -145,3 +146,26 @@ def test_writes_alone_never_end_health(s: Story) -> None:
     for number in range(20):
         s.put(b"%d" % number)
         assert is_healthy(s)
+
+
+def test_node_that_was_left_out_of_a_restore(s: Story) -> None:
+    first, _, full = s.nodes
+    [(partition, state)] = [(p, x) for p, of in enumerate(first.replica.maps) for x in of.values()]
+    config = first.server.config
+
+    class Saved:
+        partitions, prefix = config.settings.partitions, b""
+
+        async def states(self):
+            yield partition, {b"restored": state}
+
+    async def run_restore():
+        nodes = peer_connections(ClusterInternals(config, first.server.view, [s.cluster.secret]))
+        return await _Restorer(nodes, config.settings, Saved(), lambda *_: None, False).run()
+
+    full.set_shortage("all memory")
+    s.wait(2)
+    result = s.cluster.world.call(s.cluster.coordinators[0].process, run_restore(), 100)
+    assert result.behind == [full.name]
+    full.set_shortage("")
+    assert s.cluster.run(5, lambda: is_healthy(s)) and b"restored" in full.replica.maps[partition]

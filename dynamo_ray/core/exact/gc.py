@@ -163,6 +163,12 @@ class GarbageCollector:
             out += self._begin_compaction(self._due.pop(), least_ms)
         return out
 
+    def on_owner_back(self, partition: int) -> None:
+        """End the long pause after compactions in which one of the owners could not vote."""
+        least_ms = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE
+        if self._compactions.get(partition, (0, 0))[1] > least_ms:
+            self._compactions[partition] = self._now_ms, least_ms
+
     def _begin_compaction(self, partition: int, least_ms: int) -> list[Effect]:
         has_backlog = self._has_backlog(partition)
         is_needed = has_backlog or self._is_recovered(partition)

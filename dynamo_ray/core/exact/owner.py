@@ -136,6 +136,9 @@ class ExactOwner:
         self.acceptor.timers.copy_to(timers)
         self.proposer.rules, self._remover.rules, self.acceptor.timers = bulk, garbage, timers
 
+    def on_owner_back(self, partition: int) -> None:
+        self._gc.on_owner_back(partition)
+
     def use_limiter(self, limiter: Limiter) -> None:
         self._recovery.pace.limiter = limiter
 

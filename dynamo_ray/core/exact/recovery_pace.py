@@ -70,7 +70,7 @@ class RecoveryPace:
         sent, sent_ms = self._open.get(node, (None, 0))
         if sent is request:
             del self._open[node]
-            if isinstance(reply, RecoveredRegisters):
+            if isinstance(reply, RecoveredRegisters) and reply.keys:  # else it only fsynced
                 size = sum(map(len, reply.keys)) + sum(map(len, filter(None, reply.registers)))
                 # The waits for several nodes overlap, and count once.
                 self.spend(size, now_ms - max(sent_ms, self._replied_ms), now_ms)

@@ -57,6 +57,7 @@ class Healer:
     ) -> None:
         self._me, self._ring = me, ring
         self._acceptor, self._proposer = owner.acceptor, owner.proposer
+        self._on_owner_back = owner.on_owner_back
         self._page_bytes = page_bytes = settings.limits.batch_bytes // 4
         self._period_ms = int(settings.times.repair_s * 1000)
         self._fingerprints = fingerprints_of(owner.acceptor)
@@ -108,6 +109,8 @@ class Healer:
             for partition in self._shared_with(node):  # this node's rounds have left it out
                 self._reports.to[node].add_partition(partition, now_ms)
         self._runner.unreachable = unreachable = unreachable - {self._me}
+        back = self._without_votes - self._acceptor.without_votes
+        self._announce(self._owned() if has_room and not self._has_room else sorted(back), now_ms)
         self._earlier, self._away, self._has_room = earlier, unreachable | earlier, has_room
         self._suspect(sorted(self._acceptor.without_votes - self._without_votes))
         self._without_votes = set(self._acceptor.without_votes)
@@ -165,6 +168,8 @@ class Healer:
                 self._missed.add(place, Miss(ballot, size, now_ms, now_ms))
         whole = [p for p in sorted({*request.partitions}) if self._missed.pop((p, META_KEY), None)]
         self._schedule.add(whole, Reason.MISSED)
+        for partition in whole:
+            self._on_owner_back(partition)
         return RegistersTransferred()
 
     def has_sent(self, request: NodeRequest) -> bool:
@@ -177,6 +182,13 @@ class Healer:
             self._reports.on_reply(node, reply)
             return []
         return self._runner.on_peer(node, reply, now_ms)
+
+    def _announce(self, partitions: list[int], now_ms: int) -> None:
+        """Tell the other owners that this node votes again, so that they clear their cutoffs."""
+        for partition in partitions:
+            for node in self._ring.owners(partition):
+                if node != self._me:
+                    self._reports.to[node].add_partition(partition, now_ms)
 
     def _suspect(self, partitions: Iterable[int]) -> None:
         self._schedule.add(partitions, Reason.MISSED | Reason.BOTH_WAYS)

@@ -124,10 +124,14 @@ class HealthWait:
     def __init__(self, limit_s: float, now_s: float) -> None:
         self._limit_s, self._advanced_s = limit_s, now_s
         self._least: dict[tuple[str, str], int] = {}
+        self._most: dict[tuple[str, str], int] = {}
 
     def is_over(self, found: Iterable[Problem], now_s: float) -> bool:
         # Only a new low is progress, or recurring work would prolong the wait for ever.
         for member, kind, _, left in found:
+            # A new peak starts the count again. Only the number of hints has no bound.
+            if kind != "hints" and left > self._most.get((member, kind), 0):
+                self._most[member, kind] = self._least[member, kind] = left
             if left < self._least.setdefault((member, kind), left):
                 self._least[member, kind], self._advanced_s = left, now_s
         return now_s > self._advanced_s + self._limit_s

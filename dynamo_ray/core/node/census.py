@@ -140,6 +140,8 @@ def scan_registers(registers: States, wall_ms: int) -> Tally:
 
     For a large partition, the count is estimated from a sample.
     """
+    if len(registers) == 1 and META_KEY in registers:  # as in a cluster without exact keys
+        return Tally(1, 0)
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
     gone = [one for one in sample if not _is_live_content(content_in(one), wall_ms)]

@@ -44,5 +44,5 @@ class CommandQueue(Generic[T]):
     def pause_s(self, began_s: float, now_s: float) -> float:
         """Return how long to pause after a step that began at `began_s`."""
         waited_s = now_s - self._waiting[0][2] if self._waiting else 0.0
-        wanted_s = pause_after(now_s - began_s, self._spare.share)
+        wanted_s = pause_after(now_s - began_s, self._spare.lesser_share)
         return max(0.0, min(wanted_s, MAX_DELAY_S - waited_s))

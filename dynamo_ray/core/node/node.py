@@ -85,7 +85,7 @@ from dynamo_ray.core.repair.compare import (
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.forget import confirm, reap
 from dynamo_ray.core.repair.handoff import Handoff
-from dynamo_ray.core.repair.pace import NEVER, RateLimiter, SpareCapacity
+from dynamo_ray.core.repair.pace import NEVER, PriorityLimiter, RateLimiter, SpareCapacity
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule
@@ -178,8 +178,9 @@ class Node:
 
     def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
-        exact.use_limiter(self.limiter)
-        self.healer = Healer(self.replica.node, exact, self._ring, self._settings, self.limiter)
+        # Exact keys go first, because without their votes one more failure stops them.
+        exact.use_limiter(limiter := PriorityLimiter(self.limiter))
+        self.healer = Healer(self.replica.node, exact, self._ring, self._settings, limiter)
         self._watches = OwnerWatches(exact.acceptor)
         self.source.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
@@ -322,7 +323,9 @@ class Node:
                 if not is_valid_fingerprint_request(message, len(replica.maps)):
                     return [Reply(to, BAD_COMPARISON)]
                 self.target.on_activity(message.partition, now_ms)
-                return [answer_fingerprints(replica, to, message, self._page_bytes)]
+                return [
+                    answer_fingerprints(replica, to, message, self._page_bytes, self.spare.share)
+                ]
             case Compare() | CompareSubtrees() | Enumerate():
                 if is_valid_comparison(message, len(replica.maps)):
                     self.target.on_activity(message.partition, now_ms)

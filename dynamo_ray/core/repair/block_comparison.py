@@ -25,6 +25,7 @@ from dynamo_ray.core.repair.comparison import (
     require,
 )
 from dynamo_ray.core.repair.earlier_releases import MerkleComparison
+from dynamo_ray.core.repair.pace import block_keys
 from dynamo_ray.core.replica.blocks import BLOCK_KEYS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,
@@ -113,8 +114,9 @@ class BlockComparison(Comparison):
         while True:
             yield Wait.LIMITER
             wanted = Selection(leaves, known, after, self.task.node in self.full)
-            keys = replica.fingerprints.select(partition, wanted, BLOCK_KEYS, replica.expired_ms)
+            most = block_keys(BLOCK_KEYS, self.traffic.limiter.share)
+            keys = replica.fingerprints.select(partition, wanted, most, replica.expired_ms)
             consumed = yield from self.send(keys, MergeBlock)
-            if consumed == len(keys) < BLOCK_KEYS:
+            if consumed == len(keys) < most:
                 return
             after = keys[consumed - 1]

@@ -28,6 +28,7 @@ from dynamo_ray.core.messages.repair import (
     SubtreeDigests,
 )
 from dynamo_ray.core.messages.unions import ComparisonRequest, FingerprintRequest
+from dynamo_ray.core.repair.pace import block_keys
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH, Selection, width_for
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, bucket_of, root_of
@@ -45,7 +46,7 @@ NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updat
 
 
 def answer_fingerprints(
-    replica: Replica, to: ReplyTo, message: FingerprintRequest, max_bytes: int
+    replica: Replica, to: ReplyTo, message: FingerprintRequest, max_bytes: int, share: float
 ) -> Reply:
     fingerprints, partition = replica.fingerprints, message.partition
     if isinstance(message, CompareLeaves):
@@ -54,8 +55,9 @@ def answer_fingerprints(
         listed = fingerprints.listed(partition, message.leaves)
         return Reply(to, FingerprintList(listed), replica.queue.last)
     wanted = Selection(message.leaves, message.known, message.after, message.only_deleted)
-    keys = fingerprints.select(partition, wanted, BLOCK_KEYS, replica.expired_ms)
-    return block_reply(replica, to, partition, keys, BLOCK_KEYS, min(BLOCK_BYTES, max_bytes))
+    most = block_keys(BLOCK_KEYS, share)
+    keys = fingerprints.select(partition, wanted, most, replica.expired_ms)
+    return block_reply(replica, to, partition, keys, most, min(BLOCK_BYTES, max_bytes))
 
 
 def _leaf_digests(replica: Replica, message: CompareLeaves) -> LeafDigests:

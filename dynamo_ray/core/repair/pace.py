@@ -16,12 +16,25 @@ MIN_SHARE = 0.2  # so that a recovery ends under any load
 SATURATED = 0.8  # the load that leaves nothing to spare
 SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources that use the same machine (contention.py)
+BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
+SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
 NEVER = -(1 << 62)
 
 
 def pause_after(took_s: float, share: float) -> float:
     """Return how many seconds to pause after a slice of background work that took `took_s`."""
     return min(MAX_PAUSE_S, took_s / share - took_s)
+
+
+def work_ms(took_ms: int, size: int) -> int:
+    """Return how much of the time of a repair's request, which moved `size` bytes, was work."""
+    # A small message that waited behind clients' requests has given way to them already.
+    return min(took_ms, SMALL_MESSAGE_MS + size // MIN_BYTES_PER_MS)
+
+
+def block_keys(most: int, share: float) -> int:
+    """Return the number of keys for a block, which has `most` at a node without clients."""
+    return most if share >= 1 else min(most, BUSY_BLOCK_KEYS)
 
 
 class SpareCapacity:
@@ -31,6 +44,11 @@ class SpareCapacity:
         self.share = 1.0
         self._load = 0.0
         self._last: tuple[float, float] | None = None
+
+    @property
+    def lesser_share(self) -> float:
+        """The share of commands and snapshots, which also load other threads and processes."""
+        return 1.0 if self.share >= 1 else self.share / 2
 
     def on_sample(self, now_s: float, busy_s: float, is_quiet: bool) -> None:
         """Update the share. `busy_s` is the total time for which the event loop wanted to run."""
@@ -52,7 +70,7 @@ class RateLimiter:
     def __init__(self, bytes_per_s: int, share: float, burst_ms: int = 1000) -> None:
         assert 0 < share <= 1
         self.bytes_per_s = bytes_per_s
-        self._share = share
+        self.share = share
         self._burst_ms = burst_ms
         self._bytes = 0.0
         self._next_send_ms: float = NEVER  # when the next request may be sent
@@ -65,8 +83,8 @@ class RateLimiter:
         self._now_ms = now_ms
         if share is not None:
             if self._next_send_ms > now_ms:
-                self._next_send_ms = now_ms + (self._next_send_ms - now_ms) * self._share / share
-            self._share = share
+                self._next_send_ms = now_ms + (self._next_send_ms - now_ms) * self.share / share
+            self.share = share
 
     def spend(self, size: int, took_ms: int = 0) -> None:
         assert size >= 0
@@ -74,7 +92,7 @@ class RateLimiter:
         if took_ms:
             took = min(took_ms, MAX_PAUSE_S * 1000)
             began_ms = max(self._next_send_ms, self._now_ms - took - self._burst_ms)
-            self._next_send_ms = began_ms + took / self._share
+            self._next_send_ms = began_ms + took / self.share
 
     def allows(self, is_urgent: bool) -> bool:
         """Return whether another request may be sent now. Urgent ones obey only the byte limit."""
@@ -84,3 +102,19 @@ class RateLimiter:
     def delay_ms(self) -> int:
         bytes_ms = -self._bytes * 1000 / self.bytes_per_s
         return max(1, ceil(max(self._next_send_ms - self._now_ms, bytes_ms)))
+
+
+class PriorityLimiter(RateLimiter):
+    """A limiter with its own share of the time, which takes its bytes from `others`."""
+
+    def __init__(self, others: RateLimiter) -> None:
+        super().__init__(others.bytes_per_s, others.share, others._burst_ms)
+        self._others = others
+
+    def on_tick(self, now_ms: int, share: float | None = None) -> None:
+        self.bytes_per_s = self._others.bytes_per_s
+        super().on_tick(now_ms, self._others.share)
+
+    def spend(self, size: int, took_ms: int = 0) -> None:
+        super().spend(size, took_ms)
+        self._others.spend(size)

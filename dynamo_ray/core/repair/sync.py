@@ -21,12 +21,10 @@ from dynamo_ray.core.repair.comparison import (
     Wait,
 )
 from dynamo_ray.core.repair.earlier_releases import MerkleComparison, WholeCopy
-from dynamo_ray.core.repair.pace import NEVER, RateLimiter
+from dynamo_ray.core.repair.pace import NEVER, RateLimiter, work_ms
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.replica import Replica
-
-SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096  # bound the time that counts as work
 
 
 class Schedule(Protocol):
@@ -89,9 +87,7 @@ class AntiEntropy:
         took_ms, is_urgent = self._now_ms - self._sent_ms, self._schedule.is_urgent
         effects = self._resume(self.current, reply)
         if self._direction is not Direction.PUSH:  # a transfer is in no hurry, as all copies exist
-            # A small message that waited behind clients' requests has given way to them already.
-            size = self.traffic.bytes_moved - self._moved_before
-            took_ms = min(took_ms, SMALL_MESSAGE_MS + size // MIN_BYTES_PER_MS)
+            took_ms = work_ms(took_ms, self.traffic.bytes_moved - self._moved_before)
         self._limiter.spend(0, 0 if is_urgent else took_ms)
         return self.advance() if effects is None else effects
 

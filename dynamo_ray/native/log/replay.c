@@ -139,13 +139,23 @@ static int apply(const Loader *loader, uint32_t partition, Slice key, Slice stat
     return failed;
 }
 
+static bool is_loaded(const Loader *loader, uint32_t partition, Slice key, Slice state) {
+    const Block *block =
+        find_block((Table *)PyList_GET_ITEM(loader->maps, partition), hash_key(key));
+    StateView view;
+    if (block != NULL) read_state(block, &view);
+    return block != NULL && state_equals(&view, state);
+}
+
 static int track_covered(const Loader *loader, uint32_t partition, Slice name, Slice record) {
     PyObject *key = to_bytes(name), *state = to_bytes(record),
              *part = PyLong_FromUnsignedLong(partition);
     bool ok = key != NULL && state != NULL && part != NULL;
     PyObject *before = ok ? pop_older(loader, key) : NULL;
     PyObject *entry = ok && !PyErr_Occurred() ? PyTuple_Pack(2, part, state) : NULL;
-    int failed = entry == NULL ? -1 : PyDict_SetItem(loader->older, key, entry);
+    int failed = entry == NULL ? -1 : 0;
+    if (!failed && !is_loaded(loader, partition, name, record))
+        failed = PyDict_SetItem(loader->older, key, entry);
     if (failed) Py_XDECREF(before);
     else failed = report_replaced(loader, key, before, state);
     Py_XDECREF(key);

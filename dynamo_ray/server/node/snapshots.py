@@ -237,7 +237,9 @@ class SnapshotTask:
     def _pause(self) -> None:
         if self._is_tight():
             return
-        self._stopped.wait(pause_after(runtime.monotonic() - self._resumed_at, self.spare.share))
+        self._stopped.wait(
+            pause_after(runtime.monotonic() - self._resumed_at, self.spare.lesser_share)
+        )
 
     def _on_loop(self, callback: Callable[[], T]) -> T:
         """Call `callback` on the event loop, which owns the data, and wait for its result."""

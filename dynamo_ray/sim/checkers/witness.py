@@ -16,7 +16,14 @@ from dynamo_ray.core.messages.kinds import KNOWN, MISSED, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
-from dynamo_ray.core.messages.repair import Copied, Copy, FetchBlock, MergeBlock
+from dynamo_ray.core.messages.repair import (
+    Copied,
+    Copy,
+    FetchBlock,
+    MergeBlock,
+    RestoreFetch,
+    RestoreMerge,
+)
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import EMPTY, Clock, clock, join
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
@@ -34,7 +41,8 @@ from dynamo_ray.sim.network import mints_in
 
 CHECKED_AT_SENDER = frozenset({Accept.KIND, *BLOCK_KINDS})
 DURABLE_KINDS = frozenset(
-    one.KIND for one in (Mint, Merge, MergeBlock, Fetch, FetchBlock, Copy, Range)
+    one.KIND
+    for one in (Mint, Merge, MergeBlock, RestoreMerge, Fetch, FetchBlock, RestoreFetch, Copy, Range)
 )
 """The kinds of requests that a node may answer only after it has persisted the data involved."""
 

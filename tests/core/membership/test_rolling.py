@@ -159,3 +159,9 @@ def test_rolling_restart_warns_if_stopping_one_node_leaves_too_few_for_a_quorum(
     assert not list(risks(nodes=4, n=3, r=2, w=2))
     assert len(list(risks(nodes=3, n=3, r=2, w=3))) == 1
     assert len(list(risks(nodes=1, n=1, r=1, w=1))) == 2
+
+
+def test_wait_for_health_sees_progress_after_the_work_has_grown() -> None:
+    wait = HealthWait(10, 0)
+    found = [blocking_problems({"n1": {**UP, "behind": left}}, 0) for left in (2, 256, 200, 150)]
+    assert not any(wait.is_over(one, 9 * at) for at, one in enumerate(found))

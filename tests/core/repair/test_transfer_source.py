@@ -264,7 +264,7 @@ def test_transfers_that_involve_the_same_machine_share_one_rate_limit(
     source.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
     source.on_tick(TICK_MS, frozenset())
     source.on_tick(2 * TICK_MS, frozenset(down))
-    assert source.limiter._share == pytest.approx(duty_cycle)
+    assert source.limiter.share == pytest.approx(duty_cycle)
 
 
 def test_node_with_transfers_to_two_targets_alternates_between_the_targets() -> None:

@@ -156,7 +156,7 @@ def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.Mon
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": bytes(100) for i in range(1000)})
             monkeypatch.setattr(node.node.spare, "on_sample", lambda *sample: None)
-            node.node.spare.share = 0.3
+            node.node.spare.share = 0.6
             written = await node.snapshot()
             assert written["seconds"] > 0.02 * len(shares) and shares == [0.3] * 10
 
