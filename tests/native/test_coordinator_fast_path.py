@@ -132,7 +132,7 @@ class Cluster:
         info = Welcome(Identity(bytes(16), node, bytes(14)), NOW_MS, 1, 1 << 26)
         connection = Connection(info, "peer", ignore, options=Options(), clock=self.clock.monotonic)
         connection.connection_made(Wire())  # type: ignore[arg-type]
-        peer = SimpleNamespace(connection=connection, start=ignore)
+        peer = SimpleNamespace(connection=connection, start=ignore, connected=False)
         self.server.peers[node] = peer  # type: ignore[assignment]
         self.suspect(self.suspected - {node})
 

@@ -62,6 +62,7 @@ class Actor:
         replica = Replica(self.node, self.settings, [held], owned)
         replica.load_hints({key: hints for key, (_, hints) in self.disk.items() if hints})
         self.machine = Node(replica, self.settings, placement(self.ring, self.settings))
+        self.machine.rounds.next = lambda: None  # the scenarios are not about anti-entropy
         self.machine.on_incarnation(incarnation(self.runs))
 
     def log(self, record: Persist) -> list[Any]:

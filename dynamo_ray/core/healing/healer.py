@@ -73,7 +73,8 @@ class Healer:
         self._periodic_ms: int | None = None
         self._has_room = True
         self._has_demand = self._were_keys_last = False
-        self._suspect(self._owned())
+        # A new node has missed only writes that their proposers report.
+        self._suspect(p for p in self._owned() if p not in owner.acceptor.founding)
         owner.healing = self
 
     # ---- status

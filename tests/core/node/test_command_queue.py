@@ -17,7 +17,7 @@ from tests.core.replica.test_key_index import native
 def test_pause_follows_the_spare_time_but_lets_no_request_time_out():
     queue = CommandQueue(KeyIndex([{}]), spare := SpareCapacity())
     assert queue.pause_s(0, 0.01) == 0
-    spare.share = 0.25
+    spare.share = 0.5
     assert queue.pause_s(0, 0.01) == pytest.approx(0.03)
     assert queue.pause_s(0, 9) == MAX_DELAY_S
     queue.add("request", None, 0)
