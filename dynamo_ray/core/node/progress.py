@@ -64,7 +64,8 @@ class Progress:
     def on_limit(self, setting: str, is_used_up: bool) -> None:
         """Record whether, at this tick, the rate limit `setting` allows no request."""
         share = self._waits.get(setting, 0.0)
-        self._waits[setting] = share + (is_used_up - share) * WAIT_SMOOTHING
+        share += (is_used_up - share) * WAIT_SMOOTHING
+        self._waits[setting] = share if share > WAIT_SMOOTHING / 2 else 0.0
 
     @property
     def limited_by(self) -> list[str]:

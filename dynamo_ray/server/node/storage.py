@@ -135,6 +135,8 @@ class NodeStorage(DurableLog):
             through = self._positions.popleft()[1]
         if self._puts_saved_at <= horizon and self.disk.exists(PUTS):
             self.disk.remove(PUTS)
+        if through >= self.store.position and self.store.has_covered:
+            return durably(self.store.release_log)  # on an idle node, no append ends the segment
         return self.store.cut_log(through)
 
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:

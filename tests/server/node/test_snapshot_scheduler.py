@@ -234,3 +234,19 @@ def test_closing_waits_for_the_thread_of_a_cancelled_snapshot(tmp_path, monkeypa
             assert runtime.monotonic() >= one.snapshots[0] + 5
 
     run(scenario())
+
+
+def test_idle_node_deletes_its_last_segment_once_its_puts_cannot_be_retried(tmp_path):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, node = await cluster.connect(), cluster.nodes["n1"]
+            await client.put("key", bytes(50_000))
+            await node.snapshot()
+            for wait_s, is_kept in (0.9, True), (2, False):
+                await asyncio.sleep(1)
+                leap(wait_s * ONE.times.remember_s)
+                await asyncio.sleep(1)
+                size = sum(one.stat().st_size for one in (tmp_path / "n1").glob("log-*"))
+                assert (size > 50_000) == is_kept
+
+    run(scenario())
