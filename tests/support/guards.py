@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.versions.version import MalformedStateError
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
@@ -39,6 +40,8 @@ class Guard:
     """The checkers, of which one must fail."""
     says: str = ""
     """Instead of `caught_by`: a text that some violation must contain."""
+    repairs_late: bool = False
+    """Whether anti-entropy begins only after the workload, as if it had much to catch up on."""
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.name}" if self.rule else self.name
@@ -48,7 +51,7 @@ class Guard:
         with self.removed():
             seed = first_seed(self._is_caught)
         with self._started(seed) as run:
-            run.work()
+            self._work(run)
             run.heal()
             result = run.result()
         assert result.ok, result.report()
@@ -70,12 +73,18 @@ class Guard:
             run.begin()
             yield run
 
+    def _work(self, run: Run) -> None:
+        with Patch.context() as patch:
+            if self.repairs_late:
+                patch.setattr(RepairSchedule, "next", lambda schedule: None)
+            run.work()
+
     def _is_caught(self, seed: int) -> bool:
         with self._started(seed) as run:
             if self.says and run.history.violations:  # it would take minutes to time out
                 return any(self.says in one.text for one in run.history.violations)
             with suppress(MalformedStateError):  # without checksums, a damaged state can be loaded
-                run.work()
+                self._work(run)
                 run.heal()
             failed = [verdict for verdict in run.result().verdicts if not verdict.ok]
         if self.says:

@@ -205,7 +205,7 @@ def test_simulator_detects_each_disabled_safeguard_of_redis_commands(guard, firs
 
 
 def test_redis_clients_are_served_once_an_upgrade_has_finished():
-    plan = replace(HOT, release=1, think_us=300 * MS, operations=30, redis_clients=2)
+    plan = replace(HOT, release=1, think_us=300 * MS, operations=45, redis_clients=2)
     result = run_seed(1, plan, [Fault("upgrade", "n1", at_us=100 * MS)])
     assert result.ok, result.report()
     assert result.exact.by_redis > 10

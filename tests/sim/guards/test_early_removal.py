@@ -164,6 +164,7 @@ GUARDS = (
         ),
         first_owner_misses_writes,
         ("no_breach", "nothing_revived"),
+        repairs_late=True,
     ),
     Guard(
         "backup-grace",
@@ -198,6 +199,7 @@ GUARDS = (
         ),
         second_owner_keeps_a_replaced_version,
         ("no_breach", "nothing_revived"),
+        repairs_late=True,
     ),
 )
 

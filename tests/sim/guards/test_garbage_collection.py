@@ -240,6 +240,7 @@ GUARDS = (
         replace(REAPING, nodes=3, strict_share=1.0, operations=20),
         one_owner_crashes_and_another_is_cut_off,
         ("no_breach", "nothing_revived"),
+        repairs_late=True,
     ),
     Guard(
         "joint-removal",
@@ -340,6 +341,7 @@ GUARDS = (
         replace(PRUNING, nodes=3, strict_share=1.0),
         one_owner_crashes_and_another_is_cut_off,
         ("no_breach", "nothing_revived"),
+        repairs_late=True,
     ),
 )
 

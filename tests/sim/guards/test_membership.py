@@ -281,13 +281,13 @@ def unowned_copies_dropped(patch: Patch) -> None:
 
 
 def unowned_partitions_deleted(patch: Patch) -> None:
-    def on_tick(self: transfer_target.TransferTarget, now_ms: int) -> object:
+    def on_tick(self: transfer_target.TransferTarget, *times_ms: int) -> object:
         owned = self._replica.owned
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(
                 transfer_target.TransferTarget, "_may_remove", lambda self, p: p not in owned
             )
-            return original(self, now_ms)
+            return original(self, *times_ms)
 
     original = transfer_target.TransferTarget.on_tick
     patch.setattr(transfer_target.TransferTarget, "on_tick", on_tick)
@@ -470,6 +470,7 @@ GUARDS = (
         replace(OUSTING_LATE, operations=40, think_us=60 * MS, suspect_s=3.0),
         owner_is_replaced_while_a_write_is_delayed,
         ("reads_see_writes",),
+        repairs_late=True,
     ),
     Guard(
         "synced-transfer",

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.core.node.disk_check import ConfirmedBookmarks, DiskCheck
 from dynamo_ray.core.node.disk_history import DiskHistory
@@ -123,6 +124,12 @@ GUARDS = (
         ("no_breach",),
     ),
 )
+
+
+@pytest.fixture(autouse=True)
+def no_healing(monkeypatch: Patch) -> None:
+    """Let the faults come before exact keys have healed, as they can in a large cluster."""
+    monkeypatch.setattr(Healer, "_next_steps", lambda healer: None)
 
 
 @pytest.mark.parametrize("story", stories.STORIES)
