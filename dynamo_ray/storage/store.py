@@ -313,6 +313,7 @@ class Store:
         removed = self.cut_log()  # first, because a full disk has no space for a new segment
         with self._sync_guard():
             if self.position <= self._covered:
+                self._closed_at = -1  # the frame of the last clean stop leaves with its segment
                 self._ready.begin_segment()
         return removed + self.cut_log()
 

@@ -523,3 +523,17 @@ def test_enabled_feature_level_survives_a_power_loss(is_founder: bool) -> None:
         disk.end_process()
         disk.lose_power()
         assert not is_legacy(disk), seed
+
+
+def test_clean_stop_is_recorded_again_after_its_frame_was_deleted_with_the_log() -> None:
+    disk = MemoryDisk()
+    store = started(disk)
+    store.append([record(0)])
+    store.close()
+    store = started(disk)
+    writer = store.begin_snapshot()
+    writer.write(0, [record(0)])
+    writer.finish()
+    store.release_log()
+    store.close()
+    assert recovered(disk, boot_id="another boot")[1].complete
