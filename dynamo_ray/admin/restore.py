@@ -45,7 +45,7 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
-from dynamo_ray.core.messages.kinds import MISSED, NOTED
+from dynamo_ray.core.messages.kinds import MISSED
 from dynamo_ray.core.messages.messages import (
     TRANSIENT,
     Code,
@@ -206,23 +206,23 @@ class _Restorer:
                     tasks.add(asyncio.create_task(work(batch)))
                     tasks = await _limit_pending(CONCURRENCY - 1, tasks)
                 self._report()
+                await self._report_missed(range(max(0, partition - CONCURRENCY), partition + 1))
             await _limit_pending(0, tasks)
         finally:
             for task in tasks:
                 task.cancel()
-            await self._report_missed()
+            await self._report_missed(range(self._settings.partitions))
         self._result.behind = self._failed_names()
         return self._result
 
-    async def _report_missed(self) -> None:
+    async def _report_missed(self, partitions: range) -> None:
         """Have the nodes that missed batches catch up. The cluster is not healthy until then."""
-        ring = self._nodes.ring
-        others = [one.node for one in ring.members if one.node not in self._failed]
         for failed in () if self._dry_run else sorted(self._failed):
-            for node in [*others, failed]:  # another node passes the report on
-                reply = await self._nodes.ask(node, MISSED, (failed, list(range(ring.partitions))))
-                if reply is not None and reply[0] == NOTED:
-                    break
+            # Several owners are told, because they pass the report on only from their memory.
+            told = sorted({failed, *self._nodes.ring.owners(partitions[-1])})
+            fields = failed, list(partitions)
+            await self._nodes.reach([node for node in told if node not in self._failed] or told)
+            await asyncio.gather(*(self._nodes.ask(node, MISSED, fields) for node in told))
 
     async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the current states of the backed-up keys `saved`, read from all nodes.

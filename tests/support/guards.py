@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -50,11 +50,12 @@ class Guard:
         """Assert that a seed fails without the safeguard and passes with it. Return that pass."""
         with self.removed():
             seed = first_seed(self._is_caught)
-        with self._started(seed) as run:
-            self._work(run)
-            run.heal()
-            result = run.result()
-        assert result.ok, result.report()
+        for guard in (replace(self, repairs_late=False), self) if self.repairs_late else (self,):
+            with self._started(seed) as run:
+                guard._work(run)
+                run.heal()
+                result = run.result()
+            assert result.ok, result.report()
         return result
 
     @contextmanager

@@ -126,7 +126,7 @@ GUARDS = (
 )
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def no_healing(monkeypatch: Patch) -> None:
     """Let the faults come before exact keys have healed, as they can in a large cluster."""
     monkeypatch.setattr(Healer, "_next_steps", lambda healer: None)
@@ -137,6 +137,12 @@ def test_old_disks_are_recognised_and_current_ones_are_not(story: Callable[[], N
     story()
 
 
+@pytest.mark.usefixtures("no_healing")
+def test_counter_never_repeats_even_before_it_has_healed() -> None:
+    stories.counter_never_repeats()
+
+
+@pytest.mark.usefixtures("no_healing")
 @pytest.mark.parametrize("safeguard", MUTATIONS)
 def test_story_fails_without_its_safeguard(safeguard: str, monkeypatch: Patch) -> None:
     mutate, story = MUTATIONS[safeguard]
