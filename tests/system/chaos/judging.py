@@ -18,7 +18,7 @@ from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import Version
+from dynamo_ray.core.versions.version import Kind, Version, value_hash
 from dynamo_ray.sim.checkers import ordinary_keys
 from dynamo_ray.sim.checkers.history import OK, History, MintEvent, Write, decode
 from dynamo_ray.sim.checkers.ordinary_keys import Oracle, Verdict
@@ -63,8 +63,10 @@ def work_out_mints(history: History) -> None:
                 text = f"writes {first} and {write.number} of {write.key!r} were both told {dot}"
                 history.violation("dots", write.ended, text)
     of_value = {(write.key, write.value): write.number for write in history.writes}
+    # A read shows only the hash of a duplicate whose put was overwritten.
+    of_hash = {(key, value_hash(value)): n for (key, value), n in of_value.items() if value}
     for key, version in _shown(history):
-        number = of_value.get((key, version.payload))
+        number = (of_hash if version.kind == Kind.PURGED else of_value).get((key, version.payload))
         if number is not None:
             by_dot.setdefault((key, version.dot), number)
     writes = {write.number: write for write in history.writes}

@@ -15,7 +15,9 @@ import pytest
 
 from dynamo_ray import CONCURRENT
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.version import purged
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, History, Read, Write, decode
+from tests.core.histories import dot, state, version
 from tests.support.loopback import Loopback, run_for_real, until
 from tests.system.chaos import judging
 from tests.system.chaos.drills import SECOND, counted
@@ -166,6 +168,16 @@ def test_altered_history_is_rejected_by_its_checker(
     history = copy.deepcopy(real)
     change(history)
     assert not judging.judged(history)[checker].ok
+
+
+@pytest.mark.parametrize(("shown", "writes"), [(b"v", [7]), (b"never written", [])])
+def test_version_that_shows_only_a_hash_is_traced_to_its_write(shown, writes) -> None:
+    history = History()
+    history.writes.append(Write(7, "w", b"k", b"v", None, b"", 0, 2, False, 1, 2, UNKNOWN))
+    history.reads.append(Read("r", b"k", 2, True, 3, 4, OK))
+    history.reads[0].state = state(purged(version(dot("a", 1), shown)))
+    judging.work_out_mints(history)
+    assert [one.write for one in history.mints] == writes
 
 
 def test_failed_requests_and_outages_are_counted_only_after_the_fault() -> None:
