@@ -9,8 +9,7 @@ from typing import Any
 SAMPLE_S = 0.5
 SAMPLES = 40  # the pace is that of the last so many advances
 MIN_STUCK_S, STUCK_STEPS = 10.0, 5  # work is stuck after so long, and so many of its usual steps
-WAIT_SMOOTHING = 0.1
-LIMITED_SHARE = 0.3
+WAIT_TICKS, LIMITED_TICKS = 16, 5  # a limit is named if it was used up in so many of these ticks
 
 
 class _Work:
@@ -50,7 +49,7 @@ class Progress:
 
     def __init__(self) -> None:
         self._work: dict[str, _Work] = {}
-        self._waits: dict[str, float] = {}
+        self._waits: dict[str, int] = {}  # one bit per tick
 
     def on_sample(self, now_s: float, work_left: Mapping[str, int]) -> None:
         for kind, left in work_left.items():
@@ -63,13 +62,12 @@ class Progress:
 
     def on_limit(self, setting: str, is_used_up: bool) -> None:
         """Record whether, at this tick, the rate limit `setting` allows no request."""
-        share = self._waits.get(setting, 0.0)
-        share += (is_used_up - share) * WAIT_SMOOTHING
-        self._waits[setting] = share if share > WAIT_SMOOTHING / 2 else 0.0
+        self._waits[setting] = (self._waits.get(setting, 0) << 1 | is_used_up) % (1 << WAIT_TICKS)
 
     @property
     def limited_by(self) -> list[str]:
-        return [name for name, share in self._waits.items() if self._work and share > LIMITED_SHARE]
+        waits = self._waits.items() if self._work else ()
+        return [name for name, ticks in waits if ticks.bit_count() >= LIMITED_TICKS]
 
     def status(self, now_s: float) -> dict[str, dict[str, Any]]:
         return {kind: work.status(now_s) for kind, work in self._work.items()}

@@ -14,7 +14,13 @@ from dynamo_ray.storage.markers import FOLDER
 
 # The fault "point" waits for messages about ordinary keys. `draw_exact_points` replaces it.
 COMMON_FAULTS = (*(kind for kind in FAULTS if kind != "point"), "power", "crowded")
-EARLIER_RELEASES = (Level.BULK_ROUNDS, *[Level.CUTOFFS] * 3, Level.MORE_EXACT, Level.EXACT)
+EARLIER_RELEASES = (
+    Level.BULK_ROUNDS,
+    Level.EARLY_REMOVAL,
+    *[Level.CUTOFFS] * 2,
+    Level.MORE_EXACT,
+    Level.EXACT,
+)
 # The fraction of seeds with each of the faults that make a run more expensive.
 DAMAGE_SHARE, CHANGE_SHARE, UPGRADE_SHARE = 0.2, 0.1, 0.06
 
