@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.setting_changes import RATE_LIMITS, with_values
+from dynamo_ray.process.polling import follow_changes
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/rate_limits"
@@ -43,18 +44,13 @@ def follow(
     config: ClusterConfig, apply: Callable[[int, int], object], stopping: threading.Event
 ) -> None:
     """Poll until `stopping`, and call `apply(repair_bytes, transfer_bytes)` after each change."""
-    applied, is_failing = config.settings.limits, False
-    while not stopping.is_set():
-        try:
-            if (limits := applied_to(config).settings.limits) != applied:
-                apply(limits.repair_bytes, limits.transfer_bytes)
-                applied = limits
-            is_failing = False
-        except Exception as error:  # Ray's head node may be down
-            if not is_failing:
-                _log.warning("could not update the rate limits, will retry: %r", error)
-            is_failing = True
-        stopping.wait(POLL_S)
+    follow_changes(
+        config.settings.limits,
+        lambda: applied_to(config).settings.limits,
+        lambda limits: apply(limits.repair_bytes, limits.transfer_bytes),
+        lambda error: _log.warning("could not update the rate limits, will retry: %r", error),
+        lambda: stopping.wait(POLL_S),
+    )
 
 
 def _key(cluster_id: bytes, name: str) -> str:

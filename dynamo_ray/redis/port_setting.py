@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from time import sleep
 
+from dynamo_ray.process.polling import follow_changes
 from dynamo_ray.ray_compat import ray_internals
 
 POLL_S = 1.0
@@ -34,15 +35,10 @@ def write(cluster_id: bytes, port: int | None) -> None:
 
 def follow(cluster_id: bytes, serve: Callable[[int | None], object]) -> None:
     """Poll a cluster's Redis port setting forever, and call `serve(port)` after each change."""
-    served, is_failing = None, False
-    while True:
-        try:
-            if (port := read(cluster_id)) != served:
-                serve(port)
-                served = port
-            is_failing = False
-        except Exception as error:  # Ray's head node may be down
-            if not is_failing:
-                _log.warning("could not update the Redis port, will retry: %r", error)
-            is_failing = True
-        sleep(POLL_S)
+    follow_changes(
+        None,
+        lambda: read(cluster_id),
+        serve,
+        lambda error: _log.warning("could not update the Redis port, will retry: %r", error),
+        lambda: sleep(POLL_S),
+    )

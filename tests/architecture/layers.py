@@ -36,6 +36,7 @@ LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},
     "process.subprocesses": {GREEN},
+    "process.polling": set(),
     "process.forks": {RAY_INTERNALS},
     RAY_INTERNALS: {"errors"},
     "errors": PURE,
@@ -48,7 +49,10 @@ LAYERS |= {
     "wire": {"native", RUNTIME, GREEN} | BASE,
     "storage": {"native"} | BASE,
     "server": {"native", "wire", "storage", RUNTIME, MEMORY, RAY_INTERNALS} | BASE,
-    "actors": {"server", "wire", "storage", RAY_INTERNALS, RAY_OPTIONS} | PROFILES | SYSTEM | BASE,
+    "actors": {"server", "wire", "storage", "process.polling", RAY_INTERNALS, RAY_OPTIONS}
+    | PROFILES
+    | SYSTEM
+    | BASE,
     "client": {"native", "wire", "codecs", "codecs.add_ons", "resolvers"}
     | {LAZY_IMPORTS, RUNTIME, RAY_INTERNALS}
     | SYSTEM
@@ -87,7 +91,7 @@ LAYERS |= {
     "langgraph": {"client", RUNTIME} | BASE,
     "redis.logic": {"add_ons", "core.client", "core.exact"} | LAYERS["core.exact"],
     "redis": {"redis.logic", "wire", RUNTIME} | BASE,
-    "redis.port_setting": {RAY_INTERNALS},
+    "redis.port_setting": {"process.polling", RAY_INTERNALS},
     "redis.port": {"redis", "redis.port_setting", "server", "wire", RUNTIME} | BASE,
     "redis.admin.status": BASE,
     "redis.admin": {"redis.admin.status", "redis.port_setting"}
