@@ -27,7 +27,7 @@ from dynamo_ray.core.versions.version import (
 
 
 class Shape(IntEnum):
-    """What a state holds, as far as that is clear without decoding it."""
+    """The kind of content in a state, as far as that is clear without decoding it."""
 
     LIVE = 0  # one value
     DEAD = 1  # one tombstone or expired value

@@ -12,7 +12,7 @@ Acknowledged = Mapping[bytes, Collection[tuple[int | None, bool]]]  # version, a
 
 
 def check_healing(cluster: SimCluster, acknowledged: Acknowledged, limit_s: float) -> list[str]:
-    """Let the cluster heal, and describe what it has failed to heal.
+    """Run the cluster while it heals, and describe the exact keys that still differ.
 
     Acknowledged writes must spread by themselves. Other writes may wait for a repair.
     """

@@ -44,7 +44,7 @@ def towards(receiver, has, offered):
 
 
 def run_comparison(world):
-    """Let A compare with B, and return whether that succeeded."""
+    """Run a comparison of A with B, and return whether it succeeded."""
     rounds, failed = world.nodes[A].rounds, world.nodes[A].rounds.failed
     rounds.on_demand([0], frozenset())
     for _ in range(1000):

@@ -128,7 +128,7 @@ GUARDS = (
 
 @pytest.fixture
 def no_healing(monkeypatch: Patch) -> None:
-    """Let the faults come before exact keys have healed, as they can in a large cluster."""
+    """Switch healing off, because in a large cluster the next fault can come before it ends."""
     monkeypatch.setattr(Healer, "_next_steps", lambda healer: None)
 
 
