@@ -103,7 +103,8 @@ def cluster_of(node: Path) -> bytes | None:
 def save_defaults(started: StoredCluster) -> None:
     """Save a started cluster's settings in CLUSTER.json, as the defaults for the next start."""
     saved = read_file(started.folder / CONFIG_FILE)
-    if (saved.config, _defaults(saved)) != (started.config, _defaults(started)):
+    before, now = ((one.config, one.secrets, _defaults(one)) for one in (saved, started))
+    if before != now:
         write_stored(started)
 
 
@@ -125,6 +126,10 @@ def keep_rate_limits(folder: Path, cluster_id: bytes, values: Mapping[str, int])
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
     return _keep(folder, cluster_id, encrypt=encrypt)
+
+
+def keep_secrets(folder: Path, cluster_id: bytes, secrets: list[bytes]) -> bool:
+    return _keep(folder, cluster_id, secrets=secrets)
 
 
 def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
