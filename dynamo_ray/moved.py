@@ -89,6 +89,8 @@ _MOVES = {
     " receive:transfer_target takeover:replacement",
     ("core.replica", "core.replica"): "lives:dot_allocator orders:key_index plain:fast_path"
     " remembered:recent_put_ids",
+    ("core.membership", "core.following"): "following:follower following_checks:checks"
+    " following_drain:drain following_journal:journal",
     ("core.versions", "core.versions"): "pieces:state_editing remains:garbage"
     " repeats:duplicate_puts",
     ("langgraph", "langgraph.threads"): "garbage history ordering page_listing paging records"

@@ -1,4 +1,4 @@
-"""The loop that adds and replaces nodes as machines come and go (core/membership/following.py).
+"""The loop that adds and replaces nodes as machines come and go (core/following/follower.py).
 
 One coordinator, the leader, checks machines and nodes. The others read its journal of changes.
 """
@@ -16,7 +16,8 @@ from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.placement import short_waits
 from dynamo_ray.actors.ray_cluster.presence import Presence
 from dynamo_ray.actors.rolling_restart import is_upgrading
-from dynamo_ray.core.membership.following import (
+from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.follower import (
     Follower,
     FollowerEffect,
     Publish,
@@ -25,8 +26,7 @@ from dynamo_ray.core.membership.following import (
     StopNode,
     is_left_empty,
 )
-from dynamo_ray.core.membership.following_checks import Observation
-from dynamo_ray.core.membership.following_journal import Journal
+from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.coordinator.server import CoordinatorServer

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgpack
 
-from dynamo_ray.core.membership.following_journal import Journal, journal_from
+from dynamo_ray.core.following.journal import Journal, journal_from
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/following"

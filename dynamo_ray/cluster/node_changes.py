@@ -24,10 +24,10 @@ from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.reconfiguring import Restart
 from dynamo_ray.cluster.start_arguments import plain_settings
 from dynamo_ray.cluster.upgrading import Upgrade
+from dynamo_ray.core.following.checks import holds_nothing
+from dynamo_ray.core.following.follower import removal_by_operator
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.following import removal_by_operator
-from dynamo_ray.core.membership.following_checks import holds_nothing
 from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan

@@ -16,8 +16,8 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
+from dynamo_ray.core.following.follower import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.following import REPLACE_AFTER_S
 from dynamo_ray.core.membership.machines import (
     CORES,
     MACHINE,

@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import product
 from typing import Any
 
-from dynamo_ray.core.membership.following import (
+from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.follower import (
     Follower,
     FollowerEffect,
     Publish,
@@ -18,8 +19,7 @@ from dynamo_ray.core.membership.following import (
     StartNode,
     StopNode,
 )
-from dynamo_ray.core.membership.following_checks import Observation
-from dynamo_ray.core.membership.following_journal import Journal
+from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.sim.cluster import SimCluster

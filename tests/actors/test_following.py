@@ -19,14 +19,14 @@ from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.node_changes import _pick_machine
 from dynamo_ray.cluster.preparing import check_start
 from dynamo_ray.cluster.start_arguments import StartArguments, plain_following
-from dynamo_ray.core.membership.following import Publish
-from dynamo_ray.core.membership.following_checks import Observation
-from dynamo_ray.core.membership.following_journal import Journal
+from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.follower import Publish
+from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
-from tests.core.membership.test_following import Model
+from tests.core.following.test_follower import Model
 
 ID = bytes(16)
 

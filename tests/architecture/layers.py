@@ -11,6 +11,7 @@ LAYERS: dict[str, set[str]] = {
     "core": set(),
     "core.versions": {"core"},
     "core.membership": {"core"},
+    "core.following": {"core", "core.membership"},
     "core.messages": {"core", "core.versions", "core.membership"},
 }
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]

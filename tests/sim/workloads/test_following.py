@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.membership import following_checks as checks
+from dynamo_ray.core.following import checks
+from dynamo_ray.core.following.follower import Publish, _Round
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.following import Publish, _Round
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed

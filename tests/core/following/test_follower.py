@@ -8,9 +8,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.following import (
+from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.follower import (
     LEADER_TIMEOUT_S,
     REPLACE_AFTER_S,
     Follower,
@@ -21,8 +20,9 @@ from dynamo_ray.core.membership.following import (
     StopNode,
     removal_by_operator,
 )
-from dynamo_ray.core.membership.following_checks import Observation
-from dynamo_ray.core.membership.following_journal import journal_from
+from dynamo_ray.core.following.journal import journal_from
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, Slot, View

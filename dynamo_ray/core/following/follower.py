@@ -18,10 +18,10 @@ from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any
 
-from dynamo_ray.core.membership import following_checks as checks
-from dynamo_ray.core.membership.following_checks import Observation, listed
-from dynamo_ray.core.membership.following_drain import drain_moves
-from dynamo_ray.core.membership.following_journal import Ending, Journal
+from dynamo_ray.core.following import checks
+from dynamo_ray.core.following.checks import Observation, listed
+from dynamo_ray.core.following.drain import drain_moves
+from dynamo_ray.core.following.journal import Ending, Journal
 from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
 from dynamo_ray.core.membership.membership import ID_BYTES, View
 from dynamo_ray.core.membership.plan import plan_rebalance

@@ -1,0 +1,1 @@
+"""Decides what a cluster does as the machines of Ray come and go."""
