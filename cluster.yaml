@@ -81,8 +81,8 @@ setup_commands:
 #   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
 #                                      machine's memory. Members limit their own memory.
 #   RAY_worker_niceness=0              Gives members the same CPU priority as other programs.
-#   RAY_GRACEFUL_SHUTDOWN_DRAIN_…=0    With `--block` (systemd, Kubernetes), Ray would wait 30 s at
-#                                      shutdown for the actors to exit, which they never do.
+#   RAY_GRACEFUL_SHUTDOWN_DRAIN_…      With `--block` (systemd, Kubernetes), the time after SIGTERM
+#                                      in which a node can hand its data to another machine.
 #   RAY_AUTH_MODE=token                Requires the token for joining the Ray cluster.
 #   RAY_enable_autoscaler_v2=0         The newer autoscaler counts a head of type `local` as a
 #                                      worker, and therefore does not start the last machine.
@@ -133,6 +133,6 @@ worker_start_ray_commands:
     RAY_event_stats_print_interval_ms=86400000
     RAY_memory_monitor_refresh_ms=0
     RAY_worker_niceness=0
-    RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=0
+    RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=60
     ray start --address=$RAY_HEAD_IP:6379 --metrics-export-port=8080 --disable-usage-stats
     --labels="dynamo-ray/machine=$(cat /var/lib/dynamo_ray/machine),dynamo-ray/zone=$(cat /var/lib/dynamo_ray/zone)"

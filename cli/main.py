@@ -33,7 +33,7 @@ with silent_interrupt():
         Group,
     )
     from .keys import delete, exact, get, list_keys, lock, put, where
-    from .monitor import logs, metrics, staleness, status, top, ui
+    from .monitor import logs, metrics, ready, staleness, status, top, ui
     from .nodes import coordinator, node, ring
     from .registration import command, group, remember_target
     from .render import log
@@ -75,6 +75,7 @@ def _add_commands(application: typer.Typer) -> None:
     add(CLUSTERS, start.start, stop.stop, list_clusters.clusters, delete_cluster.delete_cluster)
     add(CLUSTERS, settings.settings, restart.restart, upgrade.upgrade, redis_port.redis)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
+    add(MONITORING, ready.ready)
     about = "Add, drain, remove, replace, kill or snapshot storage nodes."
     changes = node.add, node.drain, node.remove, node.replace
     add_group(MEMBERS, "node", about, *changes, node.kill, node.snapshot)

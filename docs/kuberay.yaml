@@ -47,6 +47,15 @@ kind: PersistentVolumeClaim
 metadata: {name: dynamo-ray-head}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
+# Lets Kubernetes evict one storage pod at a time. Keep minAvailable at their number less one:
+# maxUnavailable and percentages do not work for the pods of a RayCluster.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: dynamo-ray}
+spec:
+  minAvailable: 2
+  selector: {matchLabels: {ray.io/cluster: dynamo-ray, dynamo-ray/storage: "true"}}
+---
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata: {name: dynamo-ray}
@@ -106,9 +115,10 @@ spec:
       labels: {dynamo-ray/machine: m1, dynamo-ray/zone: a}
       rayStartParams: {}
       template:
+        metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
-          # A pod that is told to end takes some seconds, and closes its node's log.
-          terminationGracePeriodSeconds: 60
+          # The time of Ray's drain, and 30 s in which the pod ends and closes its node's log.
+          terminationGracePeriodSeconds: 90
           securityContext: {fsGroup: 1000}
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-a}
           containers: &storage
@@ -124,7 +134,7 @@ spec:
                 - {name: RAY_event_stats_print_interval_ms, value: "86400000"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
                 - {name: RAY_worker_niceness, value: "0"}
-                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "60"}
                 - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
                 - {name: RAY_USAGE_STATS_REPORT_URL, value: ""}
                 - {name: DYNAMO_RAY_HOME, value: /var/lib/dynamo_ray/home}
@@ -139,6 +149,12 @@ spec:
                 periodSeconds: 5
                 timeoutSeconds: 10
                 failureThreshold: 120
+              # Waits for the store's data and votes. Before `dynamo-ray start`, only for Ray.
+              readinessProbe:
+                exec: {command: [dynamo-ray, ready]}
+                periodSeconds: 5
+                timeoutSeconds: 15
+                failureThreshold: 1
               volumeMounts: [{name: data, mountPath: /var/lib/dynamo_ray}]
           volumes: [{name: data, persistentVolumeClaim: {claimName: dynamo-ray-m1}}]
     - groupName: m2
@@ -148,8 +164,9 @@ spec:
       labels: {dynamo-ray/machine: m2, dynamo-ray/zone: b}
       rayStartParams: {}
       template:
+        metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
-          terminationGracePeriodSeconds: 60
+          terminationGracePeriodSeconds: 90
           securityContext: {fsGroup: 1000}
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-b}
           containers: *storage
@@ -161,8 +178,9 @@ spec:
       labels: {dynamo-ray/machine: m3, dynamo-ray/zone: c}
       rayStartParams: {}
       template:
+        metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
-          terminationGracePeriodSeconds: 60
+          terminationGracePeriodSeconds: 90
           securityContext: {fsGroup: 1000}
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-c}
           containers: *storage

@@ -432,7 +432,7 @@ def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
 
     The allowed fields are listed by hand, because the whole schema is 900 KB.
     """
-    kinds = ["Secret", *["PersistentVolumeClaim"] * 4, "RayCluster"]
+    kinds = ["Secret", *["PersistentVolumeClaim"] * 4, "PodDisruptionBudget", "RayCluster"]
     assert [one["kind"] for one in KUBERAY] == kinds
     assert RAY_CLUSTER.keys() <= set(
         "rayVersion authOptions gcsFaultToleranceOptions enableInTreeAutoscaling upgradeStrategy"
@@ -446,7 +446,7 @@ def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
         assert all(LABEL.fullmatch(name) for name in group["labels"])
     for spec in pods():
         assert spec["containers"][0].keys() <= set(
-            "name image env resources ports livenessProbe volumeMounts".split()
+            "name image env resources ports livenessProbe readinessProbe volumeMounts".split()
         )
 
 
@@ -479,6 +479,17 @@ def test_kuberay_manifest_has_required_settings() -> None:
 def test_kuberay_manifest_sets_the_same_ray_variables_as_cluster_yaml() -> None:
     given = yaml.safe_load((ROOT / "cluster.yaml").read_text("utf-8"))
     asked = settings_of(given["worker_start_ray_commands"][-1]) - {"RAY_AUTH_MODE=token"}
-    for spec in pods():
+    for at, spec in enumerate(pods()):
         env = {f"{one['name']}={one['value']}" for one in spec["containers"][0]["env"]}
-        assert env >= asked
+        assert env >= {one for one in asked if at or "DRAIN" not in one}  # the head has no data
+
+
+def test_kuberay_manifest_lets_one_storage_pod_go_at_a_time_and_finish_its_drain() -> None:
+    budget, groups = KUBERAY[-2]["spec"], RAY_CLUSTER["workerGroupSpecs"]
+    assert budget["minAvailable"] == len(groups) - 1
+    for pod in (group["template"] for group in groups):
+        labels = pod["metadata"]["labels"] | {"ray.io/cluster": KUBERAY[-1]["metadata"]["name"]}
+        assert budget["selector"]["matchLabels"] == labels
+        env = {one["name"]: one["value"] for one in pod["spec"]["containers"][0]["env"]}
+        drain_s = int(env["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
+        assert 0 < drain_s < pod["spec"]["terminationGracePeriodSeconds"]

@@ -131,6 +131,8 @@ def _start(
                 encrypt=arguments.encrypt,
                 redis_port=arguments.redis_port,
                 follow_machines=arguments.follow_machines,
+                max_machines=arguments.max_machines,
+                spot=arguments.spot,
                 spread=arguments.spread,
                 **arguments.settings,
             )
@@ -157,8 +159,8 @@ def _adjust_running(
     """
     from dynamo_ray.cluster.directory import read_stored
 
-    port, follow = arguments.redis_port, arguments.follow_machines
-    if not exist_ok and not port and follow is None:
+    port = arguments.redis_port
+    if not exist_ok and not port and not arguments.changes_following:
         raise CommandError(
             Exit.REFUSED,
             f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
@@ -173,12 +175,17 @@ def _adjust_running(
             arguments.plain().check(there.config)
         kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
         arguments.check_running(name, *kept)
-    if follow is not None:
+    if arguments.changes_following:
         from dynamo_ray.cluster import following
 
-        if not change.dry_run:
-            following.change(attached_to(name, old).name, follow)
-        verb, how = "would be" if change.dry_run else "is now", "on" if follow else "off"
+        config, options = attached_to(name, old).config, arguments.plain().following
+        if change.dry_run:
+            verb, new = "would be", following.current(config).with_options(*options)
+        else:
+            verb, new = "is now", following.change(name, *options)
+        limit = f"up to {new.limit} machines" if new.limit else "with no limit (--max-machines)"
+        spot = "without" if new.avoid_spot else "with"
+        how = f"on, {limit}, {spot} spot workers" if new.replace_after_s else "off"
         render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
     if port:
         render.log(f"cluster {name} is running already; only its Redis port is set")

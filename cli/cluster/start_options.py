@@ -76,7 +76,15 @@ class StartOptions:
         "Add, empty and replace nodes as Ray's machines come and go. A lost machine is replaced "
         "after SECONDS (on: 300). Later starts keep the setting. Also works for a running cluster.",
         metavar="on|off|SECONDS",
-        show_default="off",
+        show_default="off; with --spread, keep the number of machines",
+    )
+    max_machines: int | None = option(
+        "Follow Ray's machines, but use at most this many. Kept like --follow-machines.", min=1
+    )
+    spot: bool | None = option(
+        "Whether spot workers get data. Kept like --follow-machines.",
+        "--spot/--no-spot",
+        show_default="no-spot",
     )
 
     values: list[str] | None = option(  # noqa: RUF009 (frozen)
@@ -108,6 +116,8 @@ class StartOptions:
             port_from(self.redis_port) if self.redis_port else None,
             spread=self.spread,
             follow_machines=_following_from(self.follow_machines),
+            max_machines=self.max_machines,
+            spot=self.spot,
         )
 
 

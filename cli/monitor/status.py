@@ -119,7 +119,10 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
     if notice := one_machine_notice(known.n, (node.machine for node in known.nodes)):
         render.show(notice, "dim")
     if after_s := known.following.replace_after_s:
-        render.show(f"follows Ray's machines, and replaces one that is gone for {after_s:g} s")
+        limit = f" up to {most}" if (most := known.following.max_machines) else ""
+        render.show(
+            f"follows Ray's machines{limit}, and replaces one that is gone for {after_s:g} s"
+        )
     for at, text in known.following.done:
         render.show(f"  {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}  {text}", "dim")
     for remark in warnings_of(known, copies):

@@ -73,15 +73,10 @@ def _unfinished_work(known: Status) -> Iterator[str]:
 
 
 def _advice(known: Status) -> Iterator[str]:
-    members = [(node.name, node.advice) for node in known.nodes]
-    members += [(one["name"], one.get("advice", [])) for one in known.coordinators]
-    reporters: dict[str, list[str]] = {}
-    for name, advice in members:
-        for warning in advice:
-            text = warning.removeprefix(f"{name}: ")
-            reporters.setdefault(text, []).extend([name] * (text != warning))
-    for text, names in reporters.items():
-        yield f"{', '.join(names)}: {text}" if names else text
+    from dynamo_ray.core.membership.health import grouped_advice
+
+    pool = {one["name"]: one.get("advice", []) for one in known.coordinators}
+    return grouped_advice({node.name: node.advice for node in known.nodes} | pool)
 
 
 def _versions(known: Status) -> list[str]:

@@ -17,7 +17,7 @@ from ray import cloudpickle
 
 FIELDS = (
     *("state", "problem", "pid", "data_dir", "version", "suspected"),
-    *("handover", "owned", "doubted", "hints", "strays", "exact", "memory"),
+    *("handover", "owned", "doubted", "hints", "strays", "exact", "memory", "ephemeral"),
 )
 BUCKETS = 128
 Bucket = list[tuple[int, list[Any]]]  # rows of a view, each with the number of its table

@@ -27,6 +27,7 @@ from dynamo_ray.actors.ray_cluster.job_environment import create_actor
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
+from dynamo_ray.core.membership.health import grouped_advice
 from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
@@ -214,10 +215,14 @@ def _members() -> list[list[str]]:
     return [parts for parts in split if len(parts) == 3]
 
 
-def locate(cluster: str) -> ClusterInfo:
-    """Return a cluster's config, view and secrets, as reported by the first member to answer."""
+def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
+    """Return a cluster's config, view and secrets, as reported by the first member to answer.
+
+    The members named in `first` are asked before the others.
+    """
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
-    members.sort(key=lambda one: (one[0] == NODE, random.random()))  # spreads the clients' lookups
+    random.shuffle(members)  # spreads the clients' lookups
+    members.sort(key=lambda one: (one[1] not in first, one[0] == NODE))
     calls: list[Any] = []
     deadline = time.monotonic() + CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
@@ -256,7 +261,7 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
 
 
 def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str, Any]]:
-    answers = replies({name: one.describe.remote() for name, one in actors.items()}, timeout_s)
+    answers = _ask({name: one.describe.remote() for name, one in actors.items()}, timeout_s)
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
 
@@ -278,10 +283,14 @@ def answering(cluster: str, role: str, names: Iterable[str]) -> set[str]:
     for name in names:
         with contextlib.suppress(ClusterNotFoundError):
             calls[name] = find(cluster, role, name).pid.remote()
-    answers = replies(calls, POLL_S)
+    return {*_ask(calls, POLL_S)}
+
+
+def _ask(calls: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+    answers = replies(calls, timeout_s)
     for name in calls.keys() - answers.keys():
         ray.cancel(calls[name])  # or calls to an actor that waits for its machine would pile up
-    return {*answers}
+    return answers
 
 
 def merged(view: View, described: Iterable[Mapping[str, Any]]) -> View:
@@ -430,7 +439,7 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
     if full := [name for name, one in sorted(described.items()) if one["state"] == READ_ONLY]:
         _log.warning("%s: the disk is full, so only reads are served", ", ".join(full))
     log_filter.expect_members(one["pid"] for one in described.values() if "pid" in one)
-    for advice in dict.fromkeys(s for one in described.values() for s in one.get("advice", ())):
+    for advice in grouped_advice({name: one.get("advice", ()) for name, one in described.items()}):
         if advice not in _advised:  # coordinators start after the nodes, and repeat the advice
             _advised.add(advice)
             _log.warning("%s", advice)

@@ -6,22 +6,33 @@ of the journal has a key of its own, and the highest version is the current one.
 
 from __future__ import annotations
 
+from dataclasses import astuple
+
 import msgpack
 
 from dynamo_ray.core.following.journal import Journal, journal_from
+from dynamo_ray.core.following.setting import Following
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/following"
 
 
-def read_setting(cluster_id: bytes) -> float | None:
-    """Return the delay (s) before a lost machine is replaced: 0 for never, None if not set."""
-    value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
-    return float(value) if value else None
+def read_setting(cluster_id: bytes) -> Following | None:
+    """Return how the cluster follows Ray's machines, or None if that was never set in this Ray."""
+    after_s = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
+    if not after_s:
+        return None
+    # Earlier releases know only the first key, and change it alone.
+    rest = ray_internals.kv_get(f"{cluster_id.hex()}-size", namespace=NAMESPACE)
+    kept, most, avoid_spot = msgpack.unpackb(rest)[:3] if rest else (0, 0, False)
+    return Following(float(after_s), 0 if float(after_s) else kept, most, avoid_spot)
 
 
-def write_setting(cluster_id: bytes, replace_after_s: float) -> None:
-    ray_internals.kv_put(cluster_id.hex(), repr(replace_after_s), namespace=NAMESPACE)
+def write_setting(cluster_id: bytes, setting: Following) -> None:
+    after_s, *rest = astuple(setting)
+    # The limit goes first, so that the cluster never follows without it.
+    ray_internals.kv_put(f"{cluster_id.hex()}-size", msgpack.packb(rest), namespace=NAMESPACE)
+    ray_internals.kv_put(cluster_id.hex(), repr(after_s), namespace=NAMESPACE)
 
 
 def read_journal(cluster_id: bytes) -> Journal:

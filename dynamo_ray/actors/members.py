@@ -29,6 +29,7 @@ from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
+from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.rejoining import introduce_members
 from dynamo_ray.actors.relocation import monitor_machines
@@ -238,13 +239,18 @@ class NodeActor(MemberActor):
             os.environ[ENVIRONMENT] = memory
         self.recovering = RecoveryProgress(self.member.name)
         self.closer: LogSyncWatchdog | None = None
+        self._pod = NodeInPod(self.member, Path(data_dir))
         super().__init__(founding, self.member.name)
+        if _actor_id():
+            _in_background(self._pod.run, self.hosted, self._stopping)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         status = super().describe(wait_s)
         if status["state"] == "starting" and self.recovering.has_begun:
             status |= {"state": "recovering", "recovery": self.recovering.to_dict()}
-        return {**status, "data_dir": self.data_dir}
+        if wait_s and "advice" in status:  # `start` shows the risks, which may take a moment
+            status["advice"] += self._pod.risks()
+        return {**status, "data_dir": self.data_dir, **self._pod.status()}
 
     def weigh(self, weight: float) -> bool:
         """Set the node's weight, and return whether it was saved for the next start."""

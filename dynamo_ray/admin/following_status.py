@@ -19,18 +19,21 @@ class FollowingStatus:
 
     `replace_after_s` is the wait before a lost machine is replaced (0: option off). `done` lists
     recent changes as (Unix time, text). `waiting` describes the ongoing or postponed changes.
+    `max_machines` is the number of machines up to which new ones get nodes (0: no limit).
     """
 
     replace_after_s: float = 0.0
     leader: str = ""
     done: list[tuple[float, str]] = field(default_factory=list)
     waiting: list[str] = field(default_factory=list)
+    max_machines: int = 0
 
 
 def following_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingStatus:
     reports = [one["following"] for one in coordinators if one.get("following")]
     if not reports:
-        return FollowingStatus()
+        shutdowns = (text for one in coordinators for text in one.get("shutdowns", ()))
+        return FollowingStatus(waiting=list(dict.fromkeys(shutdowns)))
     latest = max(reports, key=lambda one: (one["version"], one["problem"], one["age_s"]))
     problem = latest["problem"] or (STALE if latest["age_s"] > STALE_S else "")
     return FollowingStatus(
@@ -38,4 +41,5 @@ def following_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingStat
         latest["leader"],
         [(at, text) for at, text in latest["done"]],
         [problem] if problem else list(latest["waiting"]),
+        latest.get("max_machines", 0),
     )

@@ -84,6 +84,7 @@ class NodeStatus:
     progress: dict[str, dict[str, Any]] = field(default_factory=dict)
     rate_limits: dict[str, int] = field(default_factory=dict)
     limited_by: list[str] = field(default_factory=list)
+    drain: dict[str, Any] = field(default_factory=dict)  # has `left_s` while Ray drains its machine
 
     @property
     def answers_reads(self) -> bool:
@@ -218,6 +219,7 @@ def status_from(
         one.setdefault("machine", record.machine)
         one.pop("metrics", None)
         one.pop("following", None)
+        one.pop("shutdowns", None)
         coordinators.append({**one, **_fast_path(answer), "state": answer.get("state", "up")})
     status = Status(
         config.name,

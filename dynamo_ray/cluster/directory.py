@@ -19,6 +19,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
 from dynamo_ray.cluster.start_arguments import plain_following, plain_port
+from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import (
     FORMAT,
     ClusterConfig,
@@ -39,9 +40,10 @@ from dynamo_ray.storage.ownership import has_records, is_in_use
 from dynamo_ray.storage.views import PATH as VIEW
 from dynamo_ray.storage.views import read_view
 
+SIZE_KEYS = ("kept_machines", "max_machines", "avoid_spot")
 # A second copy of the keys that older releases drop when they rewrite CLUSTER.json. With this name,
 # they still regard the directory as empty after they have deleted the cluster.
-KEPT_FILE, KEPT_KEYS = f".{CONFIG_FILE}.kept", ("spread", "follow_machines")
+KEPT_FILE, KEPT_KEYS = f".{CONFIG_FILE}.kept", ("spread", "follow_machines", *SIZE_KEYS)
 UNDO_S = 3.0
 
 
@@ -58,6 +60,13 @@ class StoredCluster:
     follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off
     deleting: dict[str, list[str] | None] = field(default_factory=dict)
     """The progress of a deletion: {machine: its nodes to delete, or None if they are deleted}."""
+    kept_machines: int = 0
+    max_machines: int = 0
+    avoid_spot: bool = False
+
+    @property
+    def following(self) -> Following:
+        return Following(self.follow_machines, *(getattr(self, key) for key in SIZE_KEYS))
 
     @property
     def machines(self) -> list[str]:
@@ -109,7 +118,7 @@ def save_defaults(started: StoredCluster) -> None:
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
-    names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting"
+    names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", *SIZE_KEYS
     return {name: getattr(cluster, name) for name in names}
 
 
@@ -137,7 +146,11 @@ def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
 
 
 def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> bool:
-    return _keep(folder, cluster_id, follow_machines=replace_after_s)
+    return _keep(folder, cluster_id, follow_machines=replace_after_s, kept_machines=0)
+
+
+def keep_machines(folder: Path, cluster_id: bytes, following: Mapping[str, Any]) -> bool:
+    return _keep(folder, cluster_id, **following)
 
 
 def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | None]) -> bool:
@@ -326,9 +339,11 @@ def read_file(path: Path, name: str = "") -> StoredCluster:
         spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
         follow = plain_following(content.get("follow_machines")) or 0.0
         deleting = dict(content.get("deleting", {}))
-        return StoredCluster(
+        stored = StoredCluster(
             path.parent, config, known, False, memory, encrypt, port, spread, follow, deleting
         )
+        kept, most, avoid_spot = (int(content.get(key, 0)) for key in SIZE_KEYS)
+        return replace(stored, kept_machines=kept, max_machines=most, avoid_spot=bool(avoid_spot))
     except DataDirectoryError:
         raise
     except (OSError, ValueError, KeyError, TypeError, ClusterConfigError) as error:

@@ -1,4 +1,4 @@
-"""The `--follow-machines` setting: whether nodes are added and replaced as machines come and go.
+"""The setting that says whether nodes are added and replaced as machines come and go.
 
 A change is written both to Ray's key-value store (actors/following_store.py), for the running
 cluster, and to CLUSTER.json, for the next start.
@@ -7,13 +7,18 @@ cluster, and to CLUSTER.json, for the next start.
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, replace
+from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors.following_store import read_setting, write_setting
 from dynamo_ray.cluster import directory, start_arguments
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import CONFIG_FILE
 
@@ -23,41 +28,70 @@ _log = logging.getLogger("dynamo_ray.start")
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
     """Return `stored`, updated to say whether nodes are added and replaced as machines change.
 
-    That setting, `follow_machines`, comes from `arguments` if given. Otherwise the saved value
-    applies, unless Ray's key-value store shows that it has since been switched off.
+    That setting comes from `arguments` as far as they give it. Otherwise the saved value applies,
+    unless Ray's key-value store shows that it has since been switched off.
     """
-    if arguments.follow_machines is not None:
-        return replace(stored, follow_machines=arguments.follow_machines)
+    setting = stored.following
+    if stored.is_new and stored.machines:
+        setting = Following(
+            kept_machines=len(stored.machines) * arguments.keeps_size, avoid_spot=True
+        )
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
-    is_off = stored.follow_machines and read_setting(stored.config.cluster_id) == 0
-    return replace(stored, follow_machines=0.0) if is_off else stored
+    elif setting.replace_after_s and (live := read_setting(stored.config.cluster_id)):
+        setting = setting if live.replace_after_s else live
+    return replace(stored, **asdict(setting.with_options(*arguments.following)))
 
 
 def publish(stored: StoredCluster) -> None:
     """Tell the coordinators whether to add and replace nodes as machines join or leave Ray.
 
-    Called at startup. They poll this setting, `follow_machines`, from Ray's key-value store.
+    Called at startup. They poll this setting from Ray's key-value store.
     """
-    if stored.follow_machines or read_setting(stored.config.cluster_id):
-        write_setting(stored.config.cluster_id, stored.follow_machines)
+    if stored.machines:
+        write_setting(stored.config.cluster_id, stored.following)
 
 
-def change(cluster: str, replace_after_s: float) -> None:
-    """Set how long to wait before replacing a lost machine. 0 turns `follow_machines` off."""
+def current(config: ClusterConfig) -> Following:
+    return read_setting(config.cluster_id) or Following()
+
+
+def change(
+    cluster: str, replace_after_s: float | None, most: int | None = None, spot: bool | None = None
+) -> Following:
+    """Apply these options of `start` to a running cluster, and return its new setting."""
     info, nodes = actors.fleet.survey(cluster)
-    if replace_after_s:  # nothing may prevent switching off
-        start_arguments.check_can_follow(info.config)
+    setting = current(info.config).with_options(replace_after_s, most, spot)
+    if setting.replace_after_s:  # nothing may prevent switching off
+        start_arguments.check_can_follow(info.config, most)
         coordinators = actors.fleet.members(cluster, actors.fleet.COORDINATOR)
-        pool = actors.fleet.describe(coordinators, actors.fleet.POLL_S)
-        if not any("following" in one for one in pool.values()):
+        pool = actors.fleet.describe(coordinators, actors.fleet.POLL_S).values()
+        able = [one for one in pool if "following" in one]
+        is_new_option = most is not None or spot is not None
+        if not able or (is_new_option and not all("shutdowns" in one for one in able)):
             raise BadRequestError(
-                f"no coordinator of cluster {cluster!r} that answers can follow Ray's machines; run"
-                " `dynamo-ray upgrade`, and try again"
+                f"the coordinators of cluster {cluster!r} that answer cannot follow Ray's machines"
+                " in this way; run `dynamo-ray upgrade`, and try again"
             )
-    write_setting(info.config.cluster_id, replace_after_s)
-    folders, cluster_id = directory.folders_of(cluster, nodes), info.config.cluster_id
-    if directory.save_anywhere(folders, directory.keep_following, cluster_id, replace_after_s):
+    _save(info.config, nodes, setting)
+    return setting
+
+
+def on_resize(cluster: str, before: Collection[Member], after: Collection[Member]) -> None:
+    """Make a cluster that keeps its size keep the one that a command is giving it."""
+    counts = [len({one.machine for one in nodes}) for nodes in (before, after)]
+    if counts[0] != counts[1]:
+        info, nodes = actors.fleet.survey(cluster)
+        setting = current(info.config)
+        if setting.resized(*counts) != setting:
+            _save(info.config, nodes, setting.resized(*counts))
+
+
+def _save(config: ClusterConfig, nodes: Mapping[str, Mapping[str, Any]], new: Following) -> None:
+    write_setting(config.cluster_id, new)
+    folders, values = directory.folders_of(config.name, nodes), asdict(new)
+    if directory.save_anywhere(folders, directory.keep_machines, config.cluster_id, values):
         _log.warning(
-            "the change was not saved in %s; repeat --follow-machines at the next start",
+            "the change was not saved in %s; give --follow-machines or --max-machines at the next"
+            " start",
             CONFIG_FILE,
         )

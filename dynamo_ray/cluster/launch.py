@@ -72,7 +72,8 @@ def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> 
     placement.forget_disks(path)
     if stored:
         return replace(arguments, machines=placement.named_disks(path))
-    return replace(arguments, machines=placement.spread_machines(path, arguments.copies))
+    found = placement.spread_machines(path, arguments.copies)
+    return replace(arguments, machines=[one for one in found if arguments.spot or not one.is_spot])
 
 
 def _machines(host: str | None) -> list[Machine]:

@@ -54,6 +54,8 @@ def start(
     redis_port: int | str | None = None,
     spread: bool = False,
     follow_machines: bool | float | None = None,
+    max_machines: int | None = None,
+    spot: bool | None = None,
     **ray_options: Unpack[StartOptions],
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
@@ -94,9 +96,11 @@ def start(
     "off". Later starts keep the last value given. With `exist_ok`, it is also applied to a cluster
     that is already running.
 
-    With `follow_machines`, the cluster adds, empties and replaces nodes as Ray's machines come and
-    go (docs/operating/nodes.md). It is True, False, or the seconds after which a lost machine is
-    replaced (300 for True). It is kept and applied like `redis_port`.
+    A cluster created with `spread` keeps its number of machines: if one leaves Ray, another takes
+    its place (docs/operating/nodes.md). With `max_machines`, it also grows up to that number.
+    `follow_machines` is False for no automatic changes, or else the seconds after which a lost
+    machine is replaced (300 for True); without `max_machines`, it lets the cluster grow without
+    limit. Spot workers get data only with `spot`. All three are kept and applied like `redis_port`.
 
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
@@ -123,6 +127,8 @@ def start(
         redis_port=redis_port,
         spread=bool_of("spread", spread),
         follow_machines=follow_machines,
+        max_machines=max_machines,
+        spot=None if spot is None else bool_of("spot", spot),
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
@@ -223,8 +229,8 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
     arguments.check_running(name, cluster.node_memory, cluster.encrypt)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
-    if arguments.follow_machines is not None:
-        following.change(name, arguments.follow_machines)
+    if arguments.changes_following:
+        following.change(name, *arguments.following)
     return cluster
 
 

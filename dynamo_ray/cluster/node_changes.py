@@ -18,7 +18,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
-from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
+from dynamo_ray.cluster import following, node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.reconfiguring import Restart
@@ -178,6 +178,8 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
     present = presence.machines_for_node(actors.fleet.locate(placement.config.name), staying)
+    if any(one.is_spot for one in present) and following.current(placement.config).avoid_spot:
+        present = [one for one in present if one.name in used or not one.is_spot]
     if not present:
         raise BadRequestError(
             f"cannot add a node to cluster {placement.config.name!r}, because no machine that can"
@@ -200,6 +202,7 @@ def join(
     plan = _plan(name, node_plans.add_planner(site.member), forced)
     _name_disk(site)
     actors.fleet.join(name, site.member, site.folder, View())
+    following.on_resize(name, plan.before.members, plan.after.members)
     _adjust_pool(name)
     settle(name, timeout_s, moved, forced, plan)
     return site.member.name
@@ -377,6 +380,8 @@ class NodeChanges:
 
         _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
         placement = observe(self.name)[0]
+        nodes = placement.ring.members
+        following.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
         end = removal_by_operator(member_of(placement.ring, name))
         actors.fleet.publish(self.name, placement.learn(end).view)

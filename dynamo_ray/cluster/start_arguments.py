@@ -16,7 +16,7 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
-from dynamo_ray.core.following.follower import REPLACE_AFTER_S
+from dynamo_ray.core.following.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import (
     CORES,
@@ -51,7 +51,7 @@ ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certi
 MIN_REPLACE_S, MAX_REPLACE_S = 10, 30 * 86_400
 CANNOT_FOLLOW = (
     "a cluster on one machine cannot follow Ray's machines; create it with --spread in a Ray"
-    " cluster of several machines, or omit --follow-machines"
+    " cluster of several machines, or omit --follow-machines and --max-machines"
 )
 PORTS = f'a number from 1 to 65535, or "{OFF}"'
 
@@ -69,6 +69,17 @@ class StartArguments:
     redis_port: int | str | None = None  # a number, OFF, or None if it was not given
     spread: bool = False
     follow_machines: float | None = None  # seconds until a replacement, or 0 for off
+    max_machines: int | None = None
+    spot: bool | None = None
+    keeps_size: bool = False  # `spread` was given, even if labels have made it needless
+
+    @property
+    def following(self) -> tuple[float | None, int | None, bool | None]:
+        return self.follow_machines, self.max_machines, self.spot
+
+    @property
+    def changes_following(self) -> bool:
+        return any(one is not None for one in self.following)
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""
@@ -84,7 +95,19 @@ class StartArguments:
             nodes_per_machine=self._plain_nodes_per_machine(),
             redis_port=None if self.redis_port is None else plain_port(self.redis_port) or OFF,
             follow_machines=plain_following(self.follow_machines),
+            max_machines=self._plain_max_machines(),
+            keeps_size=self.keeps_size or self.spread,
         )
+
+    def _plain_max_machines(self) -> int | None:
+        if self.max_machines is None:
+            return None
+        if self.follow_machines is not None and not self.follow_machines:
+            raise SettingsError("max_machines has no effect with follow_machines off; omit one")
+        most = whole_number("max_machines", self.max_machines)
+        if most < 1:
+            raise SettingsError(f"max_machines is {most}; give at least the number of copies")
+        return most
 
     def _plain_nodes_per_machine(self) -> int | str | None:
         given = self.nodes_per_machine
@@ -138,13 +161,15 @@ class StartArguments:
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
         """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
-        if self.follow_machines and not (self.machines or self.spread):
+        if (self.follow_machines or self.max_machines) and not (self.machines or self.spread):
             raise SettingsError(CANNOT_FOLLOW)
+        _check_max_machines(self.max_machines, copies)
         if self.spread and len(self.machines) < copies:
             raise SettingsError(
                 f"each key needs n={copies} copies on separate machines, but --spread found"
                 f" {len(self.machines)} with a disk of its own; give the address of a Ray cluster"
-                " with more machines (--ray-address), lower n, or omit --spread"
+                " with more machines (--ray-address), allow spot workers (--spot), lower n, or omit"
+                " --spread"
             )
         if self.machines:
             if self.zones:
@@ -153,7 +178,7 @@ class StartArguments:
                     f" with --spread; omit it, and set the label {ZONE} on each Ray node instead"
                 )
             machines = assign_machines(
-                self.machines, self.nodes, copies, self.nodes_per_machine or 1
+                self.machines[: self.max_machines], self.nodes, copies, self.nodes_per_machine or 1
             )
             return [(machine.zone, machine.name) for machine in machines]
         count = NODES if self.nodes is None else self.nodes
@@ -190,8 +215,8 @@ class StartArguments:
         return config.with_settings(settings)
 
     def _check_fixed(self, config: ClusterConfig) -> None:
-        if self.follow_machines:
-            check_can_follow(config)
+        if self.follow_machines or self.max_machines:
+            check_can_follow(config, self.max_machines)
         if self.spread and not any(member.machine for member in config.members):
             raise SettingsError(
                 f"cluster {config.name!r} was created on one machine, and this cannot be changed;"
@@ -293,9 +318,18 @@ def plain_following(given: object) -> float | None:
     return seconds
 
 
-def check_can_follow(config: ClusterConfig) -> None:
+def check_can_follow(config: ClusterConfig, max_machines: int | None = None) -> None:
     if not any(member.machine for member in config.members):
         raise SettingsError(CANNOT_FOLLOW)
+    _check_max_machines(max_machines, config.settings.n)
+
+
+def _check_max_machines(most: int | None, copies: int) -> None:
+    if most is not None and most < copies:
+        raise SettingsError(
+            f"max_machines is {most}, but each key needs n={copies} copies on separate machines;"
+            f" give at least {copies}"
+        )
 
 
 def secret_with_redis(advice: str) -> SettingsError:

@@ -26,8 +26,12 @@ def call(
     module: str, function: str, arguments: list[str], limit_s: float
 ) -> subprocess.CompletedProcess[bytes]:
     """Call a function in a subprocess. May raise OSError, such as TimeoutError after `limit_s`."""
+    return run(command_for(module, function, arguments), limit_s)
+
+
+def command_for(module: str, function: str, arguments: list[str]) -> list[str]:
     paths = json.dumps(list(map(str, sys.path)))
-    return run([_python(), "-c", _CHILD.format(module, function), paths, *arguments], limit_s)
+    return [_python(), "-c", _CHILD.format(module, function), paths, *arguments]
 
 
 def _python() -> str:

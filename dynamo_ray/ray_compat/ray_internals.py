@@ -227,10 +227,29 @@ def kv_list(prefix: str, namespace: bytes) -> list[bytes]:
 # --- Ray nodes and actors ---------------------------------------------------------------------
 
 
-@_falls_back(frozenset(), "move data off a machine that Ray drains")
 def draining_nodes() -> frozenset[str]:
     """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
-    return frozenset(_ray("_private.state").state.get_draining_nodes())
+    return frozenset(drain_deadlines())
+
+
+@_falls_back({}, "move data off a machine that Ray drains")
+def drain_deadlines() -> Mapping[str, float]:
+    """Return {id of a Ray node that is being drained: Unix time of its end, or 0 if unknown}."""
+    deadlines = _ray("_private.state").state.get_draining_nodes()
+    return {one: deadline_ms / 1000 for one, deadline_ms in deadlines.items()}
+
+
+@_falls_back({}, "tell a machine that was shut down from one that is cut off")
+def shutdowns() -> Mapping[str, tuple[float, str]]:
+    """Return {id of a Ray node that was ended on purpose: (Unix time of its end, the reason)}."""
+    rows = _ray("_private.worker").global_worker.gcs_client.get_all_node_info(timeout=10).values()
+    kind = _ray("core.generated.common_pb2").NodeDeathInfo
+    meant = kind.EXPECTED_TERMINATION, kind.AUTOSCALER_DRAIN_PREEMPTED, kind.AUTOSCALER_DRAIN_IDLE
+    return {
+        row.node_id.hex(): (row.end_time_ms / 1000, row.death_info.reason_message)
+        for row in rows
+        if row.state == row.DEAD and row.death_info.reason in meant
+    }
 
 
 @_falls_back((), "move members off a replaced machine before Ray declares it dead")

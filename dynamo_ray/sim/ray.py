@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import product
 from typing import Any
 
-from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.checks import Observation, Shutdown, objection
 from dynamo_ray.core.following.follower import (
     Follower,
     FollowerEffect,
@@ -26,6 +26,8 @@ from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.hosts import Host, NodeHost
 
 POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
+DISK_WAIT_S, NOTICE_S = 0.3, 0.5
+GIVE_UP_S = 2 * NOTICE_S  # how long Ray lists a machine that is cut off
 
 
 class SimRay:
@@ -40,6 +42,9 @@ class SimRay:
         self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in cluster.config.members}
         self.off: set[str] = set()
         self.draining: set[str] = set()
+        self.shutdowns: dict[str, float] = {}
+        """When Ray last recorded each machine's end as a shutdown, rightly or not."""
+        self.limit, self.replace_after_s = 0, REPLACE_AFTER_S
         self.has_head = True
         self.journal = Journal()
         self.removals: dict[bytes, bytes] = {}
@@ -69,7 +74,16 @@ class SimRay:
             if host.up:
                 host.stop()
 
+    def shut_down(self, machine: str) -> None:
+        if self.reaches(machine):
+            self.record_shutdown(machine)
+        self.power_off(machine)
+
+    def record_shutdown(self, machine: str) -> None:
+        self.shutdowns[machine] = self.cluster.world.now
+
     def power_on(self, machine: str) -> None:
+        self.shutdowns.pop(machine, None)
         self.off.discard(machine)
         for host in self._hosts_on([machine]):
             self.cluster.powered_off.discard(host.name)
@@ -135,6 +149,7 @@ class SimRay:
                 continue
             seen = self.observe(host)
             journal, effects = follower.decide(seen, world.now, host.wall_ms / 1000)
+            self._check_shutdowns(seen)
             yield self._delay(bool(effects))
             if journal is None or not self.write(follower, journal):
                 continue
@@ -144,6 +159,12 @@ class SimRay:
                 self._perform(host, effect, seen.placement.view)
                 if not self.write(follower, follower.renewed()):
                     break
+
+    def _check_shutdowns(self, seen: Observation) -> None:
+        for node in filter(seen.is_shut_down, seen.owners):
+            if node.machine not in self.off and not objection(seen, node):
+                host = self.cluster.node(node.name)
+                host.violation("following", f"{node.name} is cut off, but passes for shut down")
 
     def _delay(self, may_stall: bool) -> float:
         stalls = may_stall and self._rng.random() < self.stall_share
@@ -168,7 +189,18 @@ class SimRay:
             statuses[node.name] = node.call_inside(node.last.summary)
             placement = placement.learn(node.placement.view)
         machines = {name: one for name, one in self.machines.items() if self.reaches(name)}
-        return Observation(placement, machines, {*self.draining}, statuses, REPLACE_AFTER_S)
+        now = self.cluster.world.now
+        return Observation(
+            placement,
+            machines,
+            {*self.draining},
+            statuses,
+            self.replace_after_s,
+            shutdowns={name: Shutdown("SIGTERM", now - at) for name, at in self.shutdowns.items()},
+            limit=self.limit,
+            disk_wait_s=DISK_WAIT_S,
+            notice_s=NOTICE_S,
+        )
 
     def _perform(self, host: Host, effect: FollowerEffect, view: View) -> None:
         cluster, answering = self.cluster, self._answering(host)

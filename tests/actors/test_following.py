@@ -22,6 +22,7 @@ from dynamo_ray.cluster.start_arguments import StartArguments, plain_following
 from dynamo_ray.core.following.checks import Observation
 from dynamo_ray.core.following.follower import Publish
 from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
@@ -70,7 +71,8 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     names = [f"c{i + 1}" for i in range(count)]
     view = View().with_records(MemberRecord(b"", 0, b"", "coordinator", c, "h", 1) for c in names)
     server: Any = SimpleNamespace(config=model.placement.config, view=view)
-    write_setting(ID, 300.0)
+    server.ring, server.detector = model.placement.ring, SimpleNamespace(suspected=set())
+    write_setting(ID, Following(300.0))
     return [Loop(name, server, threading.Event()) for name in names]
 
 
@@ -86,7 +88,7 @@ def test_only_the_lead_coordinator_polls_ray_for_machines_and_only_if_autoscalin
     calls: list[Any] = []
     pool = pool_of(Model(), 256, calls)
     for setting in (300.0, 0.0):
-        write_setting(ID, setting)
+        write_setting(ID, Following(setting))
         for loop in pool:
             loop.run_round()
         assert calls == ["look"]
@@ -179,6 +181,7 @@ class SpreadRay:
         for module in (placement, presence, following, presence.ray_internals):
             for name in fakes.keys() & vars(module).keys():
                 monkeypatch.setattr(module, name, fakes[name])
+        monkeypatch.setattr(presence.ray_internals, "shutdowns", dict)
         info = ClusterInfo(model.placement.config, View(), [], spread_dir="data")
         monkeypatch.setattr(fleet, "locate", lambda _: info)
         monkeypatch.setattr(fleet, "find", lambda *_: None)

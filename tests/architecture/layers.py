@@ -63,7 +63,7 @@ LAYERS |= {
     | BASE,
     "rows": {"actors", "client", "codecs"} | BASE,
     "admin": {"client", "codecs.add_ons", "native", "wire", "storage", RUNTIME} | BASE,
-    "monitor": {"admin", "client", "wire"} | PROFILES | BASE,
+    "monitor": {"admin", "client", "wire", "process.subprocesses"} | PROFILES | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
     | {"codecs.add_ons", "resolvers", "rows", LAZY_IMPORTS, GREEN, WORKER_THREAD, RAY_OPTIONS}
     | BASE,

@@ -21,7 +21,9 @@ from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, TASK_S
+from dynamo_ray.core.following.checks import Shutdown
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 from dynamo_ray.ray_compat import ray_internals
@@ -36,20 +38,33 @@ class Presence:
 
     def __init__(self) -> None:
         self._machines: dict[str, Machine] = {}
+        self.are_disks_ephemeral = False
         self._answers: dict[str, bool] = {}
         self._probed_at = -inf
         self._recycled: set[str] = set()  # Ray nodes whose expected disks are in use elsewhere
 
     def look(
-        self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
+        self,
+        info: ClusterInfo,
+        members: Sequence[Member],
+        is_in_doubt: Callable[[str], bool],
+        limit: int = 0,
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
         """Return (reachable machines by name, draining machines' names, unmounted disks' names).
 
         `is_in_doubt(name)` tells which machines may be down. Those are tested with a connection.
+        While the cluster has `limit` machines that stay, no task runs on any other.
         """
         alive = _alive()
         draining = {*draining_nodes()}
-        expected = _expected_disks(info, members, alive) if info.spread_dir else {}
+        used = {one.machine for one in members}
+        own = {one for one, m in self._machines.items() if m.name in used and one in alive}
+        staying = {self._machines[one].name for one in own - draining}
+        if limit and len(used) >= limit and staying == used and not any(map(is_in_doubt, used)):
+            return {self._machines[one].name: self._machines[one] for one in own}, set(), set()
+        # A disk that ended with its pod is not awaited, although a new pod may have its address.
+        awaited = [] if self.are_disks_ephemeral else members
+        expected = _expected_disks(info, awaited, alive) if info.spread_dir else {}
         to_name = (alive.keys() - expected.keys()) | self._recycled
         known = self._identify(info, members, alive, draining, to_name)
         unnamed = {one: disks for one, disks in expected.items() if one not in known}
@@ -99,6 +114,26 @@ class Presence:
         return {one for one in ids if not self._answers[one]}
 
 
+def shutdowns(view: View, absent: Sequence[Member]) -> dict[str, Shutdown]:
+    """Return what Ray says of those machines of the `absent` nodes that were ended on purpose."""
+    if not absent or not (ended := ray_internals.shutdowns()):
+        return {}
+    nodes, found = ray.nodes(), {}  # type: ignore[no-untyped-call]
+    records = view.nodes()
+    for member in (one for one in absent if one.node in records):
+        # Ray may have dropped the node's actor along with its machine, so only the address is left.
+        ids = [one["NodeID"] for one in nodes if _address_of(one) == records[member.node].host]
+        if ends := [ended[one] for one in ids if one in ended]:
+            at_s, reason = max(ends)
+            reason = reason.strip(". ") or "Ray gives no reason"
+            found[member.machine] = Shutdown(reason, time.time() - at_s)
+    return found
+
+
+def _address_of(node: Mapping[str, Any]) -> str:
+    return str(node["Labels"].get(ADDRESS) or node["NodeManagerAddress"])
+
+
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
     """Return the machines that could host a new storage node, without writing to their disks.
 
@@ -136,7 +171,7 @@ def _expected_disks(
             by_address[records[member.node].host].add(member.machine)
     expected: dict[str, set[str]] = {}
     for one, node in alive.items():
-        address = node["Labels"].get(ADDRESS) or node["NodeManagerAddress"]
+        address = _address_of(node)
         for names in (by_address[address], by_host[name_prefix(node["NodeManagerHostname"])]):
             if len(names) == 1:
                 expected.setdefault(one, set()).update(names)

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.membership.levels import LATEST, published_level
 from dynamo_ray.core.membership.machines import Machine
@@ -19,6 +19,15 @@ from dynamo_ray.core.membership.slots import Placement
 
 MAX_MISSING_SHARE = 0.25
 MAX_NAMES = 4
+DISK_WAIT_S = 5.0
+NOTICE_S = 30.0  # even with its default settings, Ray takes a minute to give up on a silent machine
+
+
+class Shutdown(NamedTuple):
+    """Ray's report that a machine was ended on purpose, `age_s` seconds ago."""
+
+    reason: str
+    age_s: float
 
 
 @dataclass(frozen=True)
@@ -35,6 +44,14 @@ class Observation:
     replace_after_s: float
     without_disk: Collection[str] = ()
     """The names of the machines whose hosts seem to be in Ray without their disks."""
+    shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
+    limit: int = 0
+    """The number of machines beyond which none gets a node, or 0 for no limit."""
+    avoid_spot: bool = False
+    disk_wait_s: float = DISK_WAIT_S
+    """How long the disk of a machine that was shut down has to turn up, if a spare is there."""
+    notice_s: float = NOTICE_S
+    """How far apart a shutdown and the last sign of life of its nodes may be."""
 
     @cached_property
     def members(self) -> dict[NodeId, Member]:
@@ -85,6 +102,15 @@ class Observation:
     def is_gone(self, node: Member) -> bool:
         return node.machine not in self.machines and self.state(node) == "down"
 
+    def is_shut_down(self, node: Member) -> bool:
+        """Return whether a node is gone because its machine was shut down, and not cut off."""
+        if not self.is_gone(node) or (shutdown := self.shutdowns.get(node.machine)) is None:
+            return False
+        # Ray also reports a shutdown if a machine is cut off past the deadline of its drain, and
+        # it remembers the shutdowns of machines that have run since.
+        silences = (one.get("suspected", {}).get(node.name, 0) for one in self.statuses.values())
+        return bool(abs(max(silences, default=0) - shutdown.age_s) <= self.notice_s)
+
     def has_data(self, node: Member) -> bool:
         """Return whether a node is up and has a complete copy of all its partitions."""
         status = self.statuses.get(node.name, {})
@@ -119,9 +145,25 @@ def holds_nothing(status: Mapping[str, Any]) -> bool:
 
 def objection(seen: Observation, lost: Member) -> str:
     """Return why automatic removal of the dead node `lost` is unsafe now, or "" if it is safe."""
+    return objection_despite_spare(seen, lost) or no_place(seen, lost)
+
+
+def objection_despite_spare(seen: Observation, lost: Member) -> str:
     checks = [host_is_back, zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
-    checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it, no_place]
-    return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)
+    checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it]
+    why = next(filter(None, (check(seen, lost) for check in checks)), "")
+    return (why and _shut_down_together(seen, lost)) or why or mixed_releases(seen)
+
+
+def _shut_down_together(seen: Observation, lost: Member) -> str:
+    away = [one for one in seen.members.values() if seen.state(one) == "down"]
+    count = len({one.machine for one in away})
+    if count < 2 or not all(map(seen.is_shut_down, away)):
+        return ""
+    return (
+        f"{count} machines were shut down, and only their disks may have some writes; bring the"
+        f" disks back, or give those writes up with `dynamo-ray node replace {lost.name} --force`"
+    )
 
 
 def host_is_back(seen: Observation, lost: Member) -> str:
@@ -175,12 +217,13 @@ def owners_lack_votes(seen: Observation, lost: Member) -> str:
 def owners_hear_it(seen: Observation, lost: Member) -> str:
     if lost.node not in seen.placement.view.nodes():  # nobody has its address
         return ""
+    after_s = seen.disk_wait_s if seen.is_shut_down(lost) else seen.replace_after_s
     hearing = listed(
         one
         for one in filter(seen.is_up, seen.other_owners(lost))
-        if seen.statuses[one.name]["suspected"].get(lost.name, 0) < seen.replace_after_s
+        if seen.statuses[one.name]["suspected"].get(lost.name, 0) < after_s
     )
-    return hearing and f"other owners have not missed it for {seen.replace_after_s:g} s ({hearing})"
+    return hearing and f"other owners have not missed it for {after_s:g} s ({hearing})"
 
 
 def no_place(seen: Observation, lost: Member) -> str:

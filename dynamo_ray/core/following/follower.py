@@ -15,26 +15,30 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from hashlib import blake2b
 from typing import Any
 
-from dynamo_ray.core.following import checks
+from dynamo_ray.core.following import checks, size
 from dynamo_ray.core.following.checks import Observation, listed
 from dynamo_ray.core.following.drain import drain_moves
 from dynamo_ray.core.following.journal import Ending, Journal
-from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
-from dynamo_ray.core.membership.membership import ID_BYTES, View
+from dynamo_ray.core.following.setting import REPLACE_AFTER_S as REPLACE_AFTER_S
+from dynamo_ray.core.following.size import MAX_FAILED, id_of
+from dynamo_ray.core.following.size import is_left_empty as is_left_empty
+from dynamo_ray.core.membership.machines import CORES, Machine
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.replacement import crowded_by, machine_for_replacement
 from dynamo_ray.core.membership.ring import Member, NodeId
 from dynamo_ray.core.values import value
 
-REPLACE_AFTER_S = 300.0
 LEADER_TIMEOUT_S = 60.0  # another coordinator leads if the journal has not changed for this long
 START_S = 60.0  # how long other changes wait for a new node, so that data moves only once
-MAX_TEMPORARY = 3  # if this many cannot start, the cause is probably on every machine
 MAX_SENTENCES = 10
 MOVING = "partitions are moving to their new owners"
+NOT_UP_YET = "its replacement is not up yet"
+NO_SPOT = (
+    "spot workers get no node; start another kind of machine, or run `dynamo-ray start --spot`"
+)
 
 
 @value
@@ -64,13 +68,8 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 def removal_by_operator(node: Member) -> View:
     """Return a membership update that removes `node` and excludes its machine from autoscaling."""
     # A removal lasts as long as the cluster does, and every release passes it on.
-    ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
+    ended = [node.node, id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
-
-
-def is_left_empty(machine: str, view: View) -> bool:
-    """Return whether autoscaling must skip `machine`, because an operator removed a node there."""
-    return _id_of(machine) in view.removals
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
@@ -78,11 +77,7 @@ def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
 
     The id is derived from `name`, so that any coordinator can recognise the node as temporary.
     """
-    return _id_of(seen.placement.config.cluster_id.hex(), machine, name)
-
-
-def _id_of(*names: str) -> NodeId:
-    return blake2b("/".join(names).encode(), digest_size=ID_BYTES).digest()
+    return id_of(seen.placement.config.cluster_id.hex(), machine, name)
 
 
 class Follower:
@@ -131,7 +126,7 @@ class Follower:
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
         has_work = self.renewed().has_work or bool(_temporary(seen))
-        return has_work or is_leaving or any(_vacancies(seen, self.journal))
+        return has_work or is_leaving or any(size.vacancies(seen, self.journal))
 
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
@@ -184,16 +179,6 @@ def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
             )
 
 
-def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
-    """Yield the machines that have fewer storage nodes than configured, once per missing node."""
-    each = seen.placement.config.nodes_per_machine or "1"
-    nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
-    for machine in interleave_zones(seen.machines.values()):
-        if seen.stays(machine.name) and not is_left_empty(machine.name, seen.placement.view):
-            wanted = machine.cores if each == CORES else int(each)
-            yield from [machine] * (wanted - nodes[machine.name])
-
-
 @dataclass
 class _Round:
     """One round of decisions to add, drain or replace nodes, from one observation of the cluster.
@@ -217,6 +202,7 @@ class _Round:
         self._end_lost_node()
         self._remove_empty_node()
         self._remove_unstarted_node()
+        self._remove_surplus_spare()
         self._publish_ending()
         self._set_weights()
         self._balance()
@@ -242,14 +228,17 @@ class _Round:
             if new.node in seen.members:
                 kind = "node" if new.weight else "temporary node"
                 self._report(f"added {kind} {new.name} on machine {new.machine}")
-                self._update(must_balance=True)
+                added_at = self._wall_s if new.weight else self.journal.added_at
+                self._update(must_balance=True, added_at=added_at)
         starting = [
             m for m in self.journal.starting if m.name not in names and m.node not in removals
         ]
         known = {*seen.members, *(one.node for one in starting)}
         emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
         emptying = dict.fromkeys(_temporary(seen), 0.0) | emptying
-        self._update(starting=tuple(starting), emptying=emptying)
+        used = {*seen.slots, *(one.target for one in seen.placement.under_way.values())}
+        spares = tuple(one for one in self.journal.spares if one in known and one not in used)
+        self._update(starting=tuple(starting), emptying=emptying, spares=spares)
         if (ending := self.journal.ending) and ending.node in removals:
             if ending.name in seen.statuses and ending.name not in names:
                 self.effects.append(StopNode(ending.name))
@@ -257,6 +246,8 @@ class _Round:
                 self._report(ending.text)
                 replacement = removals[ending.node] or self.journal.replacement
                 self._update(ending=None, replacement=replacement, must_balance=True)
+                if not seen.missing:
+                    self._update(added_at=0.0)
         self._monitor_replacement()
 
     def _monitor_replacement(self) -> None:
@@ -270,13 +261,34 @@ class _Round:
     # ---- new machines
 
     def _add_nodes(self) -> None:
-        weights = Counter(one.weight for one in self._seen.members.values() if one.weight)
-        why = "most nodes are down" if self._seen.is_minority else checks.mixed_releases(self._seen)
-        for machine in list(_vacancies(self._seen, self.journal)):
+        seen = self._seen
+        weights = Counter(one.weight for one in seen.members.values() if one.weight)
+        why = "most nodes are down" if seen.is_minority else checks.mixed_releases(seen)
+        due = (one for one in seen.members.values() if self._is_used(one) and self._is_due(one))
+        lost = {one.machine for one in due if not checks.objection_despite_spare(seen, one)}
+        leaving = lost | (seen.machines.keys() & seen.draining)
+        for machine in list(size.vacancies(seen, self.journal, leaving, self._late)):
             if why:
                 self._waiting.append(f"machine {machine.name} gets no node, because {why}")
             else:
-                self._add(machine, max(weights, key=weights.__getitem__, default=1.0))
+                new = self._add(machine, max(weights, key=weights.__getitem__, default=1.0))
+                self._update(spares=(*self.journal.spares, new.node))
+        if leaving and seen.avoid_spot and not self._has_spare():
+            used = {one.machine for one in seen.members.values()}
+            if any(one.is_spot and one.name not in used for one in seen.machines.values()):
+                self._waiting.append(NO_SPOT)
+
+    def _surplus_spares(self) -> list[Member]:
+        surplus = size.surplus(self._seen, self.journal)
+        return [one for one in surplus if one.node in self.journal.spares]
+
+    def _remove_surplus_spare(self) -> None:
+        for one in self._surplus_spares():
+            never_started = one.node in self._late and one.node not in self._seen.members
+            is_empty = one.node in self._seen.members and self._seen.is_empty(one)
+            if not self.journal.ending and (never_started or is_empty):
+                text = f"removed {one.name} from machine {one.machine}, as it is not needed"
+                self._update(ending=Ending(one.node, one.name, b"", text))
 
     def _add(self, machine: Machine, weight: float) -> Member:
         placement = self._seen.placement
@@ -288,7 +300,7 @@ class _Round:
         while name in names:  # a higher number could be chosen again later
             name += "x"
         if weight:
-            node = _id_of(placement.config.cluster_id.hex(), machine.name, name, str(count))
+            node = id_of(placement.config.cluster_id.hex(), machine.name, name, str(count))
         else:
             node = _temporary_id(self._seen, machine.name, name)
         new = Member(node, name, machine.zone, weight, machine.name)
@@ -319,7 +331,7 @@ class _Round:
                 if has_room:
                     self._update(emptying={**self.journal.emptying, one.node: one.weight})
                     self._report(f"began to empty {one.name}, as Ray drains machine {one.machine}")
-                else:
+                elif not self._expects_nodes():
                     self._waiting.append(
                         f"Ray drains machine {one.machine}, but {one.name} is not emptied, because"
                         f" fewer than {copies} other machines are up; start another machine"
@@ -331,7 +343,9 @@ class _Round:
     def _is_kept(self, node: Member) -> bool:
         """Return whether to stop draining `node`, because its machine is no longer leaving."""
         has_weight = bool(self.journal.emptying[node.node] or node.weight)
-        return has_weight and self._seen.stays(node.machine) and not self._is_ending(node)
+        if not has_weight or not self._seen.stays(node.machine) or self._is_ending(node):
+            return False
+        return node not in size.surplus(self._seen, self.journal)
 
     def _set_weights(self) -> None:
         for one in filter(self._seen.is_up, self._emptying()):
@@ -378,22 +392,61 @@ class _Round:
     def _end_lost_node(self) -> None:
         seen = self._seen
         for one in filter(seen.is_gone, [*seen.members.values(), *self.journal.starting]):
-            # A node that an operator has drained may be away for maintenance.
-            is_used = one.weight or seen.slots[one.node] or one.node in self.journal.emptying
-            if not is_used or self._is_ending(one):
+            if not self._is_used(one) or self._is_ending(one):
                 continue
-            if why := self._too_early(one) or self._objection(one) or self._end(one):
+            # Waiting does not end the objections to a shutdown, so they are shown at once.
+            why = self._is_due(one) and self._objection(one)
+            if why := why or self._too_early(one) or self._objection(one) or self._end(one):
                 verb = "replaced" if seen.slots[one.node] else "removed"
+                cause = self._shutdown_of(one) or "is gone"
                 self._waiting.append(
-                    f"machine {one.machine} is gone, but {one.name} is not {verb}, because {why}"
+                    f"machine {one.machine} {cause}, but {one.name} is not {verb}, because {why}"
                 )
 
+    def _is_used(self, node: Member) -> bool:
+        # A node that an operator has drained may be away for maintenance.
+        return (
+            bool(node.weight or self._seen.slots[node.node]) or node.node in self.journal.emptying
+        )
+
+    def _shutdown_of(self, node: Member) -> str:
+        if not self._seen.is_shut_down(node):
+            return ""
+        return f"was shut down ({self._seen.shutdowns[node.machine].reason})"
+
+    def _is_due(self, node: Member) -> bool:
+        """Return whether a node has been gone for long enough that a spare may replace it."""
+        seen = self._seen
+        if seen.is_shut_down(node) and seen.shutdowns[node.machine].age_s >= seen.disk_wait_s:
+            return True
+        return node.node in self._lost
+
+    def _has_spare(self) -> bool:
+        """Return whether another machine has come for a lost one. It may have some data already."""
+        seen, added_at = self._seen, self.journal.added_at
+        is_full = 0 < seen.limit <= len({one.machine for one in seen.staying})
+        is_recent = bool(added_at) and self._wall_s - added_at < REPLACE_AFTER_S
+        return (
+            is_full or is_recent or self._expects_nodes() or any(map(seen.is_unused, seen.staying))
+        )
+
     def _too_early(self, node: Member) -> str:
-        after_s = self._seen.replace_after_s
-        return "" if node.node in self._lost else f"it has {after_s:g} s to come back"
+        seen = self._seen
+        if node.node in self._lost:
+            return ""
+        if not seen.is_shut_down(node):
+            return f"it has {seen.replace_after_s:g} s to come back"
+        if not self._is_due(node):
+            return f"its disk has {seen.disk_wait_s:g} s to turn up"
+        if self._has_spare() or not seen.slots[node.node]:
+            return ""
+        return f"no machine is spare, so it has {seen.replace_after_s:g} s to come back"
 
     def _objection(self, node: Member) -> str:
-        return checks.objection(self._seen, node) or self._other_change(node)
+        why = checks.objection(self._seen, node)
+        if why and self._expects_nodes() and why == checks.no_place(self._seen, node):
+            return NOT_UP_YET
+        return why or self._other_change(node)
 
     def _other_change(self, node: Member) -> str:
         if self.journal.ending or self.journal.replacement not in (b"", node.node):
@@ -408,12 +461,13 @@ class _Round:
             replacement = new.node
             what = f"replaced {lost.name} with {new.name} on machine {new.machine}"
         elif self._expects_nodes():
-            return "its replacement is not up yet"
+            return NOT_UP_YET
         elif failed := listed(self._failed_temporary()):
             return f"no temporary node has started ({failed}); start another machine"
         else:
             return "no machine has the memory for a second share; start another machine"
-        text = f"{what}, as machine {lost.machine} was gone for {self._seen.replace_after_s:g} s"
+        cause = self._shutdown_of(lost) or f"was gone for {self._seen.replace_after_s:g} s"
+        text = f"{what}, as machine {lost.machine} {cause}"
         self._update(ending=Ending(lost.node, lost.name, replacement, text))
         return ""
 
@@ -436,7 +490,7 @@ class _Round:
         if self._expects_nodes():
             return None
         failed = {one.machine for one in self._failed_temporary()}
-        untried = seen.staying if len(failed) < MAX_TEMPORARY else []
+        untried = seen.staying if len(failed) < MAX_FAILED else []
         hosts = [one for one in untried if one.machine not in failed and seen.has_room_beside(one)]
         if not (names := dict.fromkeys(one.machine for one in [*spares, *hosts])):
             return None
@@ -540,7 +594,8 @@ class _Round:
             return
         held = f"partitions are not moved while nodes are not up ({away or not_up})"
         # Waiting also keeps a new node free to replace a missing one.
-        if not urgent and (away or journal.replacement or self._expects_nodes()):
+        is_changing = journal.replacement or self._expects_nodes() or self._surplus_spares()
+        if not urgent and (away or is_changing):
             self._waiting += [held] if away else []
             return
         plan = plan_rebalance(placement.ring)

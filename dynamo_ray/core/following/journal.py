@@ -42,6 +42,10 @@ class Journal:
     """The latest changes, as (Unix time, sentence)."""
     waiting: tuple[str, ...] = ()
     """A status message for each node change that is in progress or blocked."""
+    spares: tuple[NodeId, ...] = ()
+    """The nodes that were added for vacancies, until they get partitions."""
+    added_at: float = 0.0
+    """The Unix time at which a machine last got a node, or 0 if one has left since."""
 
     @property
     def has_work(self) -> bool:
@@ -58,6 +62,7 @@ def journal_from(data: Mapping[str, Any]) -> Journal:
     known["starting"] = tuple(Member(**member) for member in data["starting"])
     known["ending"] = data["ending"] and Ending(**_fields_in(data["ending"], Ending))
     known["done"], known["waiting"] = tuple(map(tuple, data["done"])), tuple(data["waiting"])
+    known["spares"] = tuple(data.get("spares", ()))
     return Journal(**known)
 
 
@@ -66,4 +71,4 @@ def _stored(name: str) -> str:
 
 
 def _fields_in(data: Mapping[str, Any], cls: type[Journal | Ending]) -> dict[str, Any]:
-    return {one.name: data[_stored(one.name)] for one in fields(cls)}
+    return {one.name: data[_stored(one.name)] for one in fields(cls) if _stored(one.name) in data}

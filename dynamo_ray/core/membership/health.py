@@ -7,7 +7,7 @@ restarts all ask it. A field that an earlier release does not report counts as n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 Statuses = Mapping[str, Mapping[str, Any]]
@@ -65,6 +65,18 @@ def problems(statuses: Statuses, moving: int = 0, n: int = 0) -> list[Problem]:
     return found
 
 
+def grouped_advice(advice: Mapping[str, Iterable[str]]) -> Iterator[str]:
+    """Yield each of the members' warnings once, with the names of all that it concerns."""
+    reporters: dict[str, list[str]] = {}
+    for name, warnings in advice.items():
+        for warning in dict.fromkeys(warnings):
+            text = warning.removeprefix(f"{name}: ")
+            reporters.setdefault(text, []).extend([name] * (text != warning))
+    for text, names in reporters.items():
+        names.sort(key=lambda name: (len(name), name))
+        yield f"{', '.join(names)}: {text}" if names else text
+
+
 def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> Iterator[Problem]:
     if name in down:
         reason = f" ({status['problem']})" if status.get("problem") else ""
@@ -74,6 +86,8 @@ def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> I
     suspected = status.get("suspected", {}).keys()
     if unreachable := sorted(suspected - down):
         yield Problem(name, "link", f"{name} cannot reach {', '.join(unreachable)}")
+    if drain := status.get("drain"):
+        yield Problem(name, "drain", _describe_drain(name, drain["left_s"], status))
     if status.get("checks_disk"):
         yield Problem(name, "check", f"{name} is still checking whether its disk is an old copy")
     # What only waits for a node that is away is part of that node's problem.
@@ -85,6 +99,20 @@ def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> I
     for kind, left in work.items():
         if left:
             yield Problem(name, kind, WORK[kind].format(name, left), left)
+
+
+def _describe_drain(name: str, left_s: float | None, status: Mapping[str, Any]) -> str:
+    text = f"Ray drains the machine of {name}"
+    if left_s is None:
+        return text
+    text += f", which ends in {left_s:.0f} s"
+    needed_s = status.get("progress", {}).get("transfers", {}).get("left_s") or 0
+    if needed_s > left_s:
+        text += (
+            f", but moving its data takes about {needed_s:.0f} s; the rest must come from the other"
+            " owners, so keep them up"
+        )
+    return text
 
 
 def _lost_votes(statuses: Statuses, n: int) -> int:

@@ -22,6 +22,7 @@ from dynamo_ray.core.settings import SettingsError
 # The prefix is `dynamo-ray` because Kubernetes does not allow `_` in a label prefix.
 MACHINE, ZONE, ADDRESS = "dynamo-ray/machine", "dynamo-ray/zone", "dynamo-ray/address"
 RAY_ZONE = "ray.io/availability-zone"
+RAY_MARKET, RAY_GROUP = "ray.io/market-type", "ray.io/node-group"
 CORES = "cores"
 PARTITIONS_PER_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
 # The number of partitions is fixed, so a cluster on several machines starts with enough to grow.
@@ -37,6 +38,8 @@ class Machine:
     cores: int = field(default=1, compare=False)
     ray_nodes: tuple[str, ...] = field(default=(), compare=False)  # the ids of those that answer
     is_new: bool = field(default=False, compare=False)  # its name is not on its disk yet
+    is_spot: bool = field(default=False, compare=False)
+    group: str = field(default="", compare=False)  # the autoscaler's worker group or node type
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +95,13 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
 
 def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Machine:
     zone = labels.get(ZONE) or labels.get(RAY_ZONE, "")
-    return Machine(name, zone, labels.get(ADDRESS) or ray_address)
+    address, group = labels.get(ADDRESS) or ray_address, labels.get(RAY_GROUP, "")
+    return Machine(name, zone, address, is_spot=is_spot(labels), group=group)
+
+
+def is_spot(labels: Mapping[str, str]) -> bool:
+    """Return whether a Ray node's labels say that its cloud may take it back at any time."""
+    return labels.get(RAY_MARKET, "").lower() in ("spot", "preemptible")
 
 
 def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:

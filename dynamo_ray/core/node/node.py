@@ -210,6 +210,10 @@ class Node:
         """Apply new values of the two rate limits in `Limits`."""
         self.limiter.bytes_per_s, self.source.limiter.bytes_per_s = repair_bytes, transfer_bytes
 
+    def on_drain(self, has_deadline: bool) -> None:
+        """Lift all limits on transfers while the node's machine has a deadline to end."""
+        self.source.limiter.is_lifted = has_deadline
+
     def on_view_saved(self, view: View) -> None:
         """Record that `view` is fsynced, so the node will know it after a restart."""
         self._saved_view = view

@@ -71,6 +71,7 @@ class RateLimiter:
         assert 0 < share <= 1
         self.bytes_per_s = bytes_per_s
         self.share = share
+        self.is_lifted = False
         self._burst_ms = burst_ms
         self._bytes = 0.0
         self._next_send_ms: float = NEVER  # when the next request may be sent
@@ -88,6 +89,8 @@ class RateLimiter:
 
     def spend(self, size: int, took_ms: int = 0) -> None:
         assert size >= 0
+        if self.is_lifted:
+            return
         self._bytes -= size
         if took_ms:
             took = min(took_ms, MAX_PAUSE_S * 1000)
@@ -96,6 +99,8 @@ class RateLimiter:
 
     def allows(self, is_urgent: bool) -> bool:
         """Return whether another request may be sent now. Urgent ones obey only the byte limit."""
+        if self.is_lifted:
+            return True
         return self._bytes > 0 and (is_urgent or self._next_send_ms <= self._now_ms)
 
     @property

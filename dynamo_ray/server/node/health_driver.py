@@ -41,6 +41,7 @@ class HealthDriver:
         self._stall_s = max(times.suspect_s, 3 * times.tick_s)
         self._awake_s: float | None = None
         self._sampled_s = 0.0
+        self._drain_ends_s: float | None = None
         node.rounds.is_unused = is_new
 
     def on_view(self) -> None:
@@ -49,6 +50,16 @@ class HealthDriver:
         before, self._coordinators = self._coordinators, {one.member for one in records}
         if before - self._coordinators:  # it may have ended before it could report missed copies
             rounds.on_missed(self._node.replica.owned)
+
+    def on_drain(self, deadline_s: float | None) -> None:
+        """Note the Unix time at which Ray ends this machine: 0 if unknown, None without a drain."""
+        self._drain_ends_s = deadline_s
+        self._node.on_drain(bool(deadline_s))
+
+    def _drain(self) -> dict[str, float | None]:
+        if (ends_s := self._drain_ends_s) is None:
+            return {}
+        return {"left_s": round(max(0.0, ends_s - runtime.wall_s()), 1) if ends_s else None}
 
     def on_tick(self) -> None:
         now_s, node = runtime.monotonic(), self._node
@@ -117,5 +128,6 @@ class HealthDriver:
             "missing_votes": sorted(self._without_votes()),
             "progress": self._progress.status(now_s),
             "rate_limits": {name: one.bytes_per_s for name, one in self._limiters.items()},
+            "drain": self._drain(),
             "limited_by": self._progress.limited_by,
         }

@@ -97,6 +97,9 @@ class NodeServer(Member):
         self.node.on_view_saved(storage.saved_view)
         self._census = Census(replica.maps, scan_states)
         self.incarnation = b""
+        self._had_data = bool(storage.store.earlier_incarnation)
+        self.risks: list[str] = []
+        """Warnings about the node's machine and disk, which its actor sets."""
         self.log = log = LogDriver(self, self.node, storage, self.perform)
         self._appends = log.waiting
         self._registers = registers
@@ -108,7 +111,7 @@ class NodeServer(Member):
         self._backups = BackupDriver(self, log)
         self._commands = CommandDriver(self, self.node, self._on_request)
         is_new_cluster = not storage.store.earlier_incarnation and not storage.store.doubted
-        self._health = HealthDriver(self, self.node, self._name, is_new_cluster)
+        self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
         if not is_new_cluster:
             times = config.settings.times
             probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
@@ -146,7 +149,7 @@ class NodeServer(Member):
             self.disk_check.on_request(connection, call, fields)
             return
         if kind == MISSED:
-            self._health.on_report(connection, call, fields)
+            self.health.on_report(connection, call, fields)
             return
         if not self.disk_check.may_serve:
             reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
@@ -376,7 +379,7 @@ class NodeServer(Member):
 
     def _tick_node(self) -> None:
         unreachable = self._unreachable()
-        self._health.on_tick()
+        self.health.on_tick()
         self._prepare_removals(unreachable)
         self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
         now = asyncio.get_running_loop().time()
@@ -412,7 +415,7 @@ class NodeServer(Member):
 
     def on_view(self, ring_changed: bool) -> None:
         self.node.on_placement(self.placement)
-        self._health.on_view()
+        self.health.on_view()
         self._incoming.on_view()
         self._features.on_view()
         self.node.replica.knows_time |= bool(self.time.offset_s)
@@ -439,7 +442,7 @@ class NodeServer(Member):
 
     def summary(self) -> dict[str, Any]:
         replica, summary = self.node.replica, super().summary()
-        summary["advice"] += self.disk_check.advice(self._name)
+        summary["advice"] += [*self.disk_check.advice(self._name), *self.risks]
         summary |= {
             "state": self._state(),
             "pid": runtime.process_id(),
@@ -454,6 +457,7 @@ class NodeServer(Member):
             },
             "doubted": len(replica.in_doubt),
             "checks_disk": not self.disk_check.may_serve,
+            "had_data": self._had_data,
             "owned": len(replica.owned),
             "strays": self.node.strays,
             "weight": self.record.weight if self.record else 0,
@@ -466,7 +470,7 @@ class NodeServer(Member):
             **self._exact_keys.status(),
             **self.housekeeping.status(),
         }
-        return self._health.complete(summary)
+        return self.health.complete(summary)
 
     def metrics(self) -> dict[str, Rows]:
         logs = {"data": self.storage, "exact": self._registers.log}

@@ -1,7 +1,7 @@
 """Simulations in which nodes join and leave as Ray machines are added, drained, lost or cut off.
 
 Besides the usual checks, a run checks that no write stored on W nodes is lost, no linearizable key
-stays unavailable, and each machine ends up with one node that has its share of the partitions.
+stays unavailable, and each machine up to the limit ends up with one node that has its share.
 """
 
 from __future__ import annotations
@@ -16,14 +16,23 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import FAULTS, Plan, draw_plan
-from dynamo_ray.sim.ray import REPLACE_AFTER_S, SimRay
+from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S, SimRay
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import World
 
 SPAN_S = 5.0  # machines change during this time
 SETTLE_S = 90.0
-EVENTS = ("add", *("lose", "isolate") * 3, "drain", "drain", "hide", "zone", "head")
+EVENTS: tuple[str, ...] = (
+    "add",
+    *("lose", "isolate") * 3,
+    "drain",
+    "drain",
+    "hide",
+    "zone",
+    "head",
+)
+EVENTS += ("shut", "shut", "shut", "mistake")
 
 
 class FollowingRun(Run):
@@ -40,6 +49,7 @@ class FollowingRun(Run):
     def draw_events(self) -> None:
         rng = self._rng
         self.ray.stall_share = rng.choice((0.0, 0.1, 0.3))
+        self.ray.limit = rng.choice((0, self.plan.nodes, self.plan.nodes, self.plan.nodes + 1))
         for _ in range(rng.randint(1, 3)):
             self.after(rng.random() * SPAN_S, partial(self._inject, rng.choice(EVENTS)))
 
@@ -54,14 +64,17 @@ class FollowingRun(Run):
         self.nemesis.injected.append(
             (self.cluster.now_us, Fault(kind, name, 0, int(for_s * SECOND)))
         )
-        if kind == "add" or (kind in ("lose", "drain", "isolate") and rng.random() < 0.5):
+        if kind == "add" or (kind not in ("hide", "zone", "head") and rng.random() < 0.5):
             ray.add(machine.zone)
-        if kind == "lose":
-            ray.power_off(name)
+        if kind in ("lose", "shut"):
+            (ray.power_off if kind == "lose" else ray.shut_down)(name)
             self.after(for_s, partial(ray.power_on, name))
         elif kind == "drain":
             ray.draining.add(name)
-            self.after(for_s / 2, partial(ray.power_off, name))
+            self.after(for_s / 2, partial(ray.shut_down, name))
+        elif kind == "mistake":  # as when a machine is cut off past the deadline of its drain
+            self.after(GIVE_UP_S + for_s, ray.split([name]))
+            self.after(GIVE_UP_S, partial(ray.record_shutdown, name))
         elif kind in ("isolate", "hide"):  # Ray still reaches a hidden machine
             self.after(for_s, ray.split([name], from_head=kind == "isolate"))
         elif kind == "zone":
@@ -103,8 +116,9 @@ class FollowingRun(Run):
         placement = placed(self.cluster.config, self.cluster.view())
         used = sorted(one.machine for one in placement.ring.members)
         wanted = sorted(one for one in ray.machines if ray.reaches(one) and one not in ray.draining)
-        if used != wanted:
-            yield f"the nodes are on {used}, but the machines are {wanted}"
+        count = min(len(wanted), ray.limit or len(wanted))
+        if not len(used) == len({*used} & {*wanted}) == count:
+            yield f"the nodes are on {used}, but {count} of {wanted} should have one"
         if not all(one.weight for one in placement.ring.members):
             yield "a node was left with weight 0"
         if placement.under_way or rebalance_moves(placement):
@@ -129,6 +143,7 @@ def following_plan(seed: int) -> Plan:
         faults=plan.faults.intersection(FAULTS),
         fault_count=rng.randint(0, 3),
         newcomers=0,
+        old_disks=0,
         real_storage=False,
         release=LATEST,
         clients=2,

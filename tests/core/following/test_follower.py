@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.checks import Observation, Shutdown
 from dynamo_ray.core.following.follower import (
     LEADER_TIMEOUT_S,
     REPLACE_AFTER_S,
@@ -47,6 +47,9 @@ class Model:
         self.placement = placed(config, View())
         self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in members}
         self.draining: set[str] = set()
+        self.limit = 0
+        self.shut_at: dict[str, float] = {}  # by machine, according to Ray
+        self.silent_since: dict[str, float] = {}
         self.broken: set[str] = set()  # the machines on which no node starts
         self.reports: dict[str, dict[str, Any]] = {}
         self.actors: dict[str, Member] = {}
@@ -72,7 +75,8 @@ class Model:
                 self.learn(view)
 
     def statuses(self) -> dict[str, dict[str, Any]]:
-        down = {name: 1e9 for name, m in self.actors.items() if m.machine not in self.machines}
+        away = (m for m in self.actors.values() if m.machine not in self.machines)
+        down = {m.name: self.now - self.silent_since.get(m.machine, -1e9) for m in away}
         up = {"state": "up", "doubted": 0, "hints": {}, "strays": 0, "suspected": down}
         return {
             name: {"state": "down"}
@@ -86,6 +90,8 @@ class Model:
         self.follower.on_journal(self.follower.journal, self.now)
         machines = self.machines, self.draining
         seen = Observation(self.placement, *machines, self.statuses(), REPLACE_AFTER_S)
+        ended = {name: Shutdown("SIGTERM", self.now - at) for name, at in self.shut_at.items()}
+        seen = replace(seen, shutdowns=ended, limit=self.limit, avoid_spot=True)
         journal, effects = self.follower.decide(seen, self.now, self.now)
         if journal:
             assert journal_from(msgpack.unpackb(msgpack.packb(journal.to_dict()))) == journal
@@ -99,8 +105,17 @@ class Model:
             moves = self.placement.under_way.items() if self.moves else ()
             self.learn(View(slots={at: Slot(m.generation + 1, m.target) for at, m in moves}))
 
-    def add(self, name: str, zone: str = "z0", cores: int = 1) -> None:
-        self.machines[name] = Machine(name, zone, "", cores)
+    def add(self, name: str, zone: str = "z0", cores: int = 1, **more: Any) -> None:
+        self.machines[name] = Machine(name, zone, "", cores, **more)
+
+    def shut_down(self, machine: str) -> None:
+        del self.machines[machine]
+        self.draining.discard(machine)
+        self.shut_at[machine] = self.silent_since[machine] = self.now
+
+    @property
+    def used(self) -> str:
+        return " ".join(sorted(one.machine for one in self.placement.ring.members))
 
     def lose_owner(self, slot: int) -> None:
         del self.machines[f"m{self.placement.founded.slots[slot][0]}"]

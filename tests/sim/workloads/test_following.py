@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK, Write
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.ray import REPLACE_AFTER_S
+from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.following import FollowingRun, run_following
 
@@ -132,6 +133,29 @@ def test_node_on_an_isolated_machine_is_replaced_even_if_the_lead_coordinator_ra
         run.after(1, lambda: run.ray.split(["m1"]))
         follow_under_load(run)
         assert replaced(run) == ["n1"]
+
+
+def test_machines_that_are_shut_down_in_turn_are_replaced_without_the_wait_for_lost_ones():
+    with started(nodes=3) as run:
+        run.ray.limit, run.ray.replace_after_s = 3, 1000
+        for number in (1, 2):
+            run.ray.add("")
+            run.after(4 * number - 3, partial(run.ray.shut_down, f"m{number + 1}"))
+        follow_under_load(run)
+        assert replaced(run) == ["n2", "n3"]
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_network_split_never_passes_for_a_shutdown(is_removed, monkeypatch):
+    if is_removed:
+        monkeypatch.setattr("dynamo_ray.sim.ray.NOTICE_S", 1e9)
+    with started(nodes=3) as run:
+        run.ray.limit, run.ray.replace_after_s = 3, 1000
+        run.ray.add("")
+        run.ray.split(["m3"])
+        run.after(GIVE_UP_S, lambda: run.ray.record_shutdown("m3"))
+        assert run.cluster.run(LONG_S, lambda: bool(replaced(run))) == is_removed
+        assert ("passes for shut down" in run.result().report()) == is_removed
 
 
 def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> None:

@@ -1,0 +1,68 @@
+"""The process that `dynamo-ray ready` starts, to wait until all clusters in Ray are healthy.
+
+Joining Ray takes seconds and leaves a job in its tables, so this is not done for each probe.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+
+import ray
+
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import attaching
+from dynamo_ray.core.following.readiness import Readiness, readiness
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.errors import ClusterNotFoundError, DynamoError
+from dynamo_ray.profiles.pod import Pod, pod_of
+from dynamo_ray.ray_compat import ray_options
+
+POLL_S, MAX_POLL_S = 0.5, 4.0
+CONFIRMATIONS = 2  # the statuses of one round are not of one moment
+
+
+def main(raylet: str) -> None:
+    """Save a verdict on the pod of `raylet` every few seconds, until its clusters are healthy."""
+    if (pod := pod_of(raylet)) is None:
+        return
+    threading.Thread(target=_end_with, args=(pod,), daemon=True).start()
+    began, healthy = time.monotonic(), 0
+    while True:
+        try:
+            attaching.attach_ray(pod.ray_address, ray_options.QUIET)
+            verdict, nodes = _check(pod)
+        except (DynamoError, ray.exceptions.RayError) as error:
+            verdict, nodes = Readiness(False, str(error)), []
+        healthy = 0 if verdict.problem else healthy + 1
+        if healthy in (0, CONFIRMATIONS):
+            pod.save(verdict, nodes)
+        if healthy == CONFIRMATIONS:
+            os._exit(0)  # disconnecting from Ray would take time
+        time.sleep(POLL_S if healthy else min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 30))
+
+
+def _end_with(pod: Pod) -> None:
+    while pod_of(pod.raylet) == pod:
+        time.sleep(MAX_POLL_S)
+    os._exit(0)
+
+
+def _check(pod: Pod) -> tuple[Readiness, list[int]]:
+    """Return the worst verdict of any cluster, and the process ids of the pod's nodes."""
+    verdicts, pids = [], list[int]()
+    for cluster in fleet.clusters():
+        statuses = fleet.describe(fleet.members(cluster), fleet.POLL_S)
+        answering = [name for name, one in statuses.items() if "view" in one]
+        if not answering:
+            raise ClusterNotFoundError(f"no member of cluster {cluster!r} is up")
+        view = fleet.merged(View(), statuses.values())
+        info = fleet.locate(cluster, answering)
+        here = {name: one for name, one in statuses.items() if one.get("ray_node") == pod.ray_node}
+        is_ready, problem = readiness(placed(info.config, view), statuses, here)
+        if problem:
+            verdicts.append(Readiness(is_ready, f"cluster {cluster}: {problem}"))
+        pids += [one["pid"] for one in here.values()]
+    return min(verdicts, default=Readiness(True)), pids

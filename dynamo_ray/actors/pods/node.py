@@ -1,0 +1,80 @@
+"""Tells a node of its machine's risks and drain, and tells the readiness check of the node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from dynamo_ray.actors.hosting import HostedServer
+from dynamo_ray.actors.placement import TASK_S
+from dynamo_ray.actors.pods.risks import is_ephemeral, risks_of
+from dynamo_ray.core.following.readiness import keeps_pod_ready
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.profiles.pod import BEAT_S, Pod, pod_of
+from dynamo_ray.ray_compat import ray_internals
+from dynamo_ray.server.ray_worker import RAYLET
+
+POLL_S = 1.0
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class NodeInPod:
+    def __init__(self, member: Member, folder: Path) -> None:
+        self._member, self._folder = member, folder
+        self._is_ephemeral = is_ephemeral(folder)
+        self._pod = pod_of(os.environ.get(RAYLET, ""))
+        self._risks: list[str] = []
+        self._has_looked = threading.Event()
+        # A cluster on one machine is told so anyway, and outside Kubernetes it is often a trial.
+        self._matters = bool(member.machine or os.environ.get("KUBERNETES_SERVICE_HOST"))
+
+    def status(self) -> dict[str, Any]:
+        return {"ephemeral": self._is_ephemeral, "ray_node": self._pod and self._pod.ray_node}
+
+    def risks(self) -> list[str]:
+        """Return the warnings about the node's machine, once they are known."""
+        if self._matters and self._pod:
+            self._has_looked.wait(TASK_S)
+        return self._risks
+
+    def run(self, hosted: HostedServer, stopping: threading.Event) -> None:
+        """Keep the node and the readiness check informed, until `stopping`."""
+        if self._pod:  # in its own thread, as calls to Ray block while its head is down
+            threading.Thread(target=_beat, args=(self._pod, hosted, stopping), daemon=True).start()
+        if not self._matters:
+            return
+        context = ray.get_runtime_context()
+        try:
+            labels: Mapping[str, Any] = context.get_node_labels()
+            found = risks_of(self._folder, labels)
+            self._risks = [f"{self._member.name}: {text}" for text in found]
+        finally:
+            self._has_looked.set()
+        while hosted.server is None:
+            if stopping.wait(POLL_S / 10):
+                return
+        hosted.server.risks = self._risks
+        follow_changes(
+            None,
+            lambda: ray_internals.drain_deadlines().get(context.get_node_id()),
+            lambda deadline_s: hosted.call(hosted.server.health.on_drain, deadline_s),
+            lambda error: _log.warning("could not ask Ray for drains, will retry: %r", error),
+            lambda: stopping.wait(POLL_S),
+        )
+
+
+def _beat(pod: Pod, hosted: HostedServer, stopping: threading.Event) -> None:
+    while not stopping.is_set():
+        with suppress(OSError):  # a missing beat makes the pod not ready
+            if pod.is_probed:
+                server = hosted.server
+                pod.beat(server is not None and keeps_pod_ready(hosted.call(server.summary)))
+        stopping.wait(BEAT_S)

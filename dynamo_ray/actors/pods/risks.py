@@ -1,0 +1,78 @@
+"""Finds out whether a node's disk or machine can be taken away faster than its data is copied."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import ray
+
+from dynamo_ray.actors.placement import HEAD, TASK_S
+from dynamo_ray.core.membership.machines import is_spot
+
+MOUNTS = Path("/proc/self/mountinfo")
+EPHEMERAL = (
+    "the data is on a disk that ends with its pod, so pods that end together can lose it; use a"
+    " persistent volume, or replace one pod at a time, paced by `dynamo-ray ready`"
+)
+SPOT = (
+    "the data is on a spot worker, and the cloud can take several of those at once, which loses"
+    " data; use on-demand machines, or keep backups"
+)
+AUTOSCALED = (
+    "the data is on a worker of Ray's autoscaler, which takes several at once if max_workers"
+    " (maxReplicas) is lowered, and that loses data; to shrink, run `dynamo-ray node remove`, and"
+    " wait until the idle worker has left"
+)
+# An autoscaler sets one of these for its workers. KubeRay does so even without one.
+AUTOSCALER_VARIABLES = ("RAY_NODE_TYPE_NAME", "RAY_OVERRIDE_RESOURCES")
+
+
+def risks_of(folder: Path, labels: Mapping[str, str]) -> list[str]:
+    """Return the warnings for a node in this process, whose data directory is `folder`."""
+    is_autoscaled = any(map(os.environ.get, AUTOSCALER_VARIABLES)) and has_autoscaler()
+    found = {EPHEMERAL: is_ephemeral(folder), SPOT: is_spot(labels), AUTOSCALED: is_autoscaled}
+    return [text for text, applies in found.items() if applies]
+
+
+def is_ephemeral(folder: Path) -> bool:
+    """Return whether `folder` is in memory, in a container's own files, or in an emptyDir."""
+    depth, result = 0, False
+    with suppress(OSError):
+        path = folder.resolve()
+        for line in MOUNTS.read_text(errors="replace").splitlines():
+            words = line.split()
+            source, place = words[3], Path(words[4].replace(r"\040", " "))
+            if path.is_relative_to(place) and len(place.parts) >= depth:
+                depth, kind = len(place.parts), words[words.index("-") + 1]
+                result = (
+                    kind in ("overlay", "tmpfs", "ramfs") or "kubernetes.io~empty-dir" in source
+                )
+    return result
+
+
+def has_autoscaler() -> bool:
+    """Ask Ray's head whether an autoscaler can end machines. Without an answer, assume so."""
+
+    # A nested function is pickled by value, so the head needs no particular release.
+    def look() -> bool:
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                line = path.read_text(errors="replace")
+                if not re.search(r"/autoscaler/\w+/monitor\.py\0", line):
+                    continue
+                if not (found := re.search(r"--autoscaling-config=([^\0]+)", line)):
+                    return False
+                # The provider `local` has a fixed list of machines, which keep their disks.
+                return not re.search(r"\btype\W+local\b", Path(found[1]).expanduser().read_text())
+        return "RAY_USAGE_STATS_KUBERAY_IN_USE" in os.environ  # it runs in another container
+
+    call = ray.remote(look).options(num_cpus=0, max_retries=0, resources={HEAD: 0.001}).remote()
+    try:
+        return bool(ray.get(call, timeout=TASK_S))
+    except (ray.exceptions.RayError, TimeoutError):
+        ray.cancel(call, force=True)
+        return True

@@ -1,0 +1,53 @@
+"""Decides whether a pod is ready, which tells its platform that it may take the next pod down.
+
+While a cluster is not healthy, some pod must be missing or not ready. So a new pod waits for the
+health of the whole cluster, also if it has no node yet, as it may be about to get one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.membership.health import Statuses, problems
+from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.slots import Placement
+
+# The problems for which a node takes back the readiness of its pod. Those that another pod causes
+# are left out, or one lost pod would take all pods out of their Services.
+OWN_PROBLEMS = frozenset({"state", "doubted", "votes", "check", "drain"})
+CAUSES = ("state", "lost votes")  # which are shown before the problems that follow from them
+
+
+class Readiness(NamedTuple):
+    is_ready: bool
+    problem: str = ""  # empty once the cluster is healthy
+
+
+def readiness(placement: Placement, answers: Statuses, here: Collection[str]) -> Readiness:
+    """Judge the pod that runs the nodes `here`, from the statuses of the members that answer."""
+    ring = placement.ring
+    names = [one.name for one in ring.members] + [one.name for one in serving(placement.view)]
+    statuses = {name: answers.get(name, {"state": "down"}) for name in names}
+    known = problems(statuses, len(placement.under_way), ring.copies)
+    found = [one.text for one in sorted(known, key=lambda one: one.kind not in CAUSES)]
+    slots = Counter(ring.slots)
+    for one in ring.members:
+        if statuses[one.name].get("owned") != slots[one.node]:
+            found.append(f"{one.name} has yet to learn which partitions it owns")
+        elif slots[one.node] and not one.weight:  # a temporary node shares another's machine
+            found.append(f"{one.name} is being drained, and still owns partitions")
+    if not found:
+        return Readiness(True)
+    # In a cold start, a pod that brought its data must not wait for pods that may be waiting for
+    # it. They are missing or not ready themselves, and the last of them waits for everything.
+    own = [statuses[one.name] for one in ring.members if one.name in here]
+    brought_data = all(one["state"] == "up" and one.get("had_data") and one["owned"] for one in own)
+    awaits_others = any(statuses[one.name]["state"] == "down" for one in ring.members)
+    return Readiness(bool(own) and brought_data and awaits_others, found[0])
+
+
+def keeps_pod_ready(status: Mapping[str, Any]) -> bool:
+    """Return whether a node's status shows that it is up, with its data and votes."""
+    return not any(one.kind in OWN_PROBLEMS for one in problems({"node": status}))

@@ -1,0 +1,101 @@
+"""Chooses the machines that get new nodes, and keeps a cluster within its limit of machines.
+
+A *spare* is a node that was started for a vacancy and has no partition yet. It is removed again
+if the machine that it should replace comes back in time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from hashlib import blake2b
+
+from dynamo_ray.core.following.checks import Observation
+from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
+from dynamo_ray.core.membership.membership import ID_BYTES, View
+from dynamo_ray.core.membership.ring import Member, NodeId
+
+MAX_FAILED = 3  # if this many nodes cannot start, the cause is probably on every machine
+
+
+def id_of(*names: str) -> NodeId:
+    return blake2b("/".join(names).encode(), digest_size=ID_BYTES).digest()
+
+
+def is_left_empty(machine: str, view: View) -> bool:
+    """Return whether autoscaling must skip `machine`, because an operator removed a node there."""
+    return id_of(machine) in view.removals
+
+
+def vacancies(
+    seen: Observation,
+    journal: Journal,
+    leaving: Collection[str] = (),
+    late: Collection[NodeId] = (),
+) -> Iterator[Machine]:
+    """Yield the machines that should get a storage node, once per missing node.
+
+    Neither the machines in `leaving` nor those of the `late` new nodes count towards the limit.
+    """
+    each = seen.placement.config.nodes_per_machine or "1"
+    nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
+    present = (one for one in interleave_zones(seen.machines.values()) if seen.stays(one.name))
+    usable = [one for one in present if not is_left_empty(one.name, seen.placement.view)]
+    free = [one for one in usable if not nodes[one.name] and not (seen.avoid_spot and one.is_spot)]
+    if seen.limit:
+        free = list(_within_limit(seen, journal, free, leaving, late))
+    # With `--nodes`, a machine may have more nodes than the config says, and each needs a spare.
+    weighted = Counter(one.machine for one in seen.owners if one.weight)
+    inherited = max((weighted[one] for one in leaving), default=0)
+    for machine in usable:
+        wanted = machine.cores if each == CORES else int(each)
+        if nodes[machine.name]:
+            yield from [machine] * (wanted - nodes[machine.name])
+        elif machine in free:
+            yield from [machine] * (wanted if each == CORES else max(wanted, inherited))
+
+
+def _within_limit(
+    seen: Observation,
+    journal: Journal,
+    free: list[Machine],
+    leaving: Collection[str],
+    late: Collection[NodeId],
+) -> Iterator[Machine]:
+    starting = [one for one in journal.starting if seen.stays(one.machine)]
+    if sum(one.node in late for one in starting if one.weight) >= MAX_FAILED:
+        return
+    members = seen.members.values()
+    counted = [*members, *(one for one in starting if one.node not in late)]
+    zones = Counter(
+        {one.machine: one.zone for one in counted if one.machine not in leaving}.values()
+    )
+    had = Counter({one.machine: one.zone for one in members}.values())
+    needed_zones = min(len(had), seen.placement.ring.copies)
+    groups = {seen.machines[one.machine].group for one in members if one.machine in seen.machines}
+    while (room := seen.limit - zones.total()) > 0:
+        # A machine in the wrong zone could replace nothing, and would keep the right one out.
+        if room <= needed_zones - len(zones):
+            free = [one for one in free if not zones[one.zone]]
+        if not free:
+            return
+        best = min(
+            free, key=lambda m: (zones[m.zone] >= had[m.zone], m.group not in groups, zones[m.zone])
+        )
+        free = [one for one in free if one != best]
+        zones[best.zone] += 1
+        yield best
+
+
+def surplus(seen: Observation, journal: Journal) -> list[Member]:
+    """Return the spares, and the nodes being emptied, for whose machines the limit has no room."""
+    if not seen.limit:
+        return []
+    nodes = [one for one in [*seen.members.values(), *journal.starting] if seen.stays(one.machine)]
+    optional = {*journal.spares, *journal.emptying}
+    kept = {one.machine for one in nodes if one.node not in optional}
+    for one in sorted(nodes, key=lambda one: (-seen.slots[one.node], not seen.is_up(one))):
+        if len(kept) < seen.limit:
+            kept.add(one.machine)
+    return [one for one in nodes if one.machine not in kept]

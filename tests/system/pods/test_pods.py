@@ -1,0 +1,181 @@
+"""Tests of a cluster under load while a platform replaces, drains and scales its pods."""
+
+import shutil
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.system.machines.hosts import missing, switched
+from tests.system.machines.running import wait
+from tests.system.pods.autoscaler import autoscaled, group
+from tests.system.pods.platform import START, WAIT_S, Platform
+
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(1800)]
+slow = pytest.mark.slow
+LABELS = [f"dynamo-ray/machine=m{i}" for i in (1, 2, 3)]
+JOB = """
+import ray, time
+ray.init("auto")
+task = ray.remote(num_cpus=0)(lambda: time.sleep(20))
+ray.get([task.options(resources={name: 1}).remote() for name in ("spot", "burst")])
+"""
+
+
+@pytest.fixture
+def platform():
+    if lacks := missing():
+        pytest.skip(f"this test needs {'; '.join(lacks)}")
+    folder = Path(tempfile.mkdtemp(prefix="dr", dir="/tmp"))
+    with switched(folder, {"desk": "192.0.2.2"}) as hosts:
+        yield (platform := Platform(folder, hosts))
+        with suppress(AssertionError):
+            platform.store("status -c carts 2>&1 || true")
+    for pod in platform.pods:
+        pod.process.wait(20)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def assert_unnoticed(result):
+    assert result["turns"] and result["lost"] == result["wrong"] == result["failed"] == []
+
+
+def addresses(pods):
+    return sorted(pod.address for pod in pods)
+
+
+@pytest.mark.parametrize(
+    ("labels", "keys"),
+    [
+        pytest.param([""] * 3, 2000, id="spread"),
+        pytest.param([""] * 3, 1_000_000, id="million", marks=slow),
+        pytest.param(LABELS, 20_000, id="labels", marks=slow),
+    ],
+)
+def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels, keys):
+    platform.new_head().start().joined()
+    # Without labels, the first pod is drained to a spare. The others end before their successors.
+    drains = [1 if labels[0] else 10 * WAIT_S, 1, 1]
+    pods = [platform.worker(*one, empty_dir=True) for one in zip(labels, drains, strict=True)]
+    pods = [pod.ready() for pod in pods]
+    said = platform.store(START if labels[0] else f"{START} --spread")
+    assert "n1, n2, n3: the data is on a disk that ends with its pod" in said
+    with platform.load(keys) as result:
+        for turn, label in enumerate(labels * 2):
+            if turn or label:
+                pods.pop(0).delete()
+                pods.append(platform.worker(label, empty_dir=True))
+            else:
+                pods.append(platform.worker(empty_dir=True).ready())
+                pods.pop(0).delete()
+            pods[-1].ready()
+        platform.shows("HEALTHY", "ends with its pod")
+        assert platform.used() == addresses(pods)
+    assert_unnoticed(result)
+
+
+@slow
+@pytest.mark.parametrize("labels", [[""] * 3, LABELS], ids=["spread", "labels"])
+def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
+    # Kubernetes gives the head's Service an address that moves to each new pod of the head.
+    def new_head(old=None):
+        storage = {"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": "/var/lib/dynamo_ray/gcs"}
+        head = platform.new_head(disk_of=old, **storage)
+        head.host.run("ip addr add 192.0.2.3/24 dev eth0")
+        platform.ray = "192.0.2.3:6379"
+        head.start().joined()
+
+    new_head()
+    pods = [pod.ready() for pod in [platform.worker(label) for label in labels]]
+    assert "ends with its pod" not in platform.store(START if labels[0] else f"{START} --spread")
+    with platform.load(20_000) as result:
+        for _ in range(2):
+            for at, label in enumerate(labels):
+                pods[at].delete()
+                pods[at] = platform.worker(label, disk_of=pods[at]).ready()
+            platform.head.delete()
+            new_head(platform.head)
+        platform.store("backup create /tmp/backups -c carts")
+    assert_unnoticed(result)
+
+    for pod in pods:
+        pod.terminate()
+    for pod in pods:
+        pod.ended()
+    # The slowest kind of cold start: each pod begins only when the one before it is ready.
+    pods = [platform.worker(labels[at], disk_of=pod).ready() for at, pod in enumerate(pods)]
+    assert platform.used() == addresses(pods)
+    assert [one["name"] for one in platform.status()["nodes"]] == ["n1", "n2", "n3"]
+    assert "x7." in platform.store("get x7 --exact -c carts")
+
+
+@slow
+def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
+    fixed = group("m1", 1) | group("m2", 1) | group("m3", 1)
+    with autoscaled(platform, fixed | group("spot", market="spot") | group("burst")) as pods:
+        wait(lambda: len(pods) == 3, WAIT_S, "the first workers")
+        first = [pod.joined() for pod in pods.values()]
+        assert "max_workers" in platform.store(f"{START} --spread")
+        with platform.load(2000) as result:
+            for most in (3, 4):
+                platform.head.host.run(f"python -c '{JOB}'", WAIT_S)
+                wait(lambda most=most: len(pods) == most, WAIT_S, "the idle workers to leave")
+                platform.shows("HEALTHY", "max_workers")
+                assert platform.used() == addresses(pods.values())
+                platform.store("start carts --max-machines 5")
+            assert "spot worker" not in str(platform.status())
+            platform.store("node remove n4 -c carts --yes")
+            wait(lambda: list(pods.values()) == first, WAIT_S, "the emptied worker to leave")
+    assert_unnoticed(result)
+
+
+@slow
+def test_drain_that_is_too_short_is_finished_from_the_other_owners(platform):
+    platform.new_head().start().joined()
+    pods = [pod.joined() for pod in [platform.worker(drain_s=s) for s in (600, 1, 1)]]
+    platform.store(f"{START} --spread --set limits.transfer_bytes=1024")
+    with platform.load(400_000) as result:
+        pods.append(platform.worker().ready())
+        pods[0].terminate()
+        platform.shows("Ray drains the machine of n1, which ends in")
+
+        def moved():
+            return sum(one["owned"] for one in platform.status()["nodes"][3:])
+
+        wait(moved, WAIT_S, "a transfer in spite of its limit")
+        pods[0].stop_raylet()  # as Ray does at the deadline, which must not depend on our speed
+        pods.pop(0).delete()
+        platform.store("settings -c carts limits.transfer_bytes=100MiB --yes")
+        platform.shows("replaced n1 with", "was shut down")
+        pods[-1].ready()
+        wait(lambda: platform.used() == addresses(pods), WAIT_S, "three nodes", each_s=3)
+    assert_unnoticed(result)
+
+
+@slow
+def test_two_machines_that_end_together_are_named_and_the_advised_commands_restore_service(
+    platform,
+):
+    platform.new_head().start().joined()
+    pods = [pod.joined() for pod in [platform.worker() for _ in range(3)]]
+    platform.store(f"{START} --spread")
+    with platform.load(2000) as result:
+        platform.shows("HEALTHY")
+        for pod in pods[:2]:
+            pod.terminate()
+        for pod in pods[:2]:
+            pod.ended()
+        new = [pod.joined() for pod in [platform.worker(), platform.worker()]]
+        commands = [f"node replace {name} --force" for name in ("n1", "n2")]
+        platform.shows("DEGRADED", "2 machines were shut down", *commands)
+        assert "network" not in str(platform.status()["following"])
+        assert new[0].probe()[1] == "9"
+        for command in commands:
+            platform.store(f"{command} -c carts --yes")
+        platform.shows("DEGRADED", "repair accept-loss")
+        platform.store("repair accept-loss -c carts --yes")
+        new[0].ready()
+        assert platform.used() == addresses([pods[2], *new])
+    # Only writes of the last moment may have missed the third machine.
+    assert not [key for key in result["lost"] if key[0] in "kx"] and result["failed"]
