@@ -82,6 +82,7 @@ def _code_of(error: BaseException) -> Exit | None:
         return Exit.UNKNOWN if error.maybe_applied else Exit.UNAVAILABLE
     codes: tuple[tuple[type[Exception], Exit], ...] = (
         (errors.UnavailableError, Exit.UNAVAILABLE),
+        (errors.BackupUnavailableError, Exit.UNAVAILABLE),
         (errors.OverloadedError, Exit.UNAVAILABLE),
         (errors.ConflictError, Exit.CONFLICT),
         (errors.ConditionFailedError, Exit.NOT_MET),

@@ -102,6 +102,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         args = list(sys.argv[1:] if arguments is None else arguments)
         render.owes_json = "--json" in takewhile(lambda word: word != "--", args)
+        render.arguments = args
         streams.prepare()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
@@ -125,10 +126,11 @@ def _report_error(error: BaseException) -> int:
     if os.environ.get(TRACEBACK_VARIABLE):
         import traceback
 
-        traceback.print_exception(error)
+        sys.stderr.write(render.masked_error("".join(traceback.format_exception(error))))
     if ending is None:
         bug = f"a bug in dynamo-ray; {TRACEBACK_VARIABLE}=1 shows the traceback"
         ending = ExitStatus(Exit.FAILED, f"{type(error).__name__}: {error} ({bug})")
+    ending = ending._replace(sentence=render.masked_error(ending.sentence))
     if ending.sentence:
         log(f"error: {ending.sentence}" if ending.code != Exit.INTERRUPTED else ending.sentence)
     _show_as_json(ending)

@@ -18,6 +18,7 @@ from .completion import completer_for
 from .help import Command, Group
 from .interrupts import silent_interrupt
 from .options import Target, flag, known_names
+from .render import masked_error
 
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
 # Lets negative numbers through as arguments. _StrictArguments still rejects unknown options.
@@ -32,6 +33,14 @@ class _StrictArguments:
     """
 
     may_be_empty: frozenset[str] = frozenset()  # the parameters that are declared with `empty`
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)  # type: ignore[misc]
+        except Exception as error:
+            if hasattr(error, "format_message"):  # a usage error, which Typer prints itself
+                vars(error)["message"] = masked_error(vars(error)["message"])
+            raise
 
     def parse_args(self: Any, ctx: Any, args: list[str]) -> list[str]:
         parser = self.make_parser(ctx)

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Self, TextIO
 
 from dynamo_ray.monitor import formatting
+from dynamo_ray.uris import masked_in
 
 from .escaping import escaped, json_text
 from .keys.object_text import object_text
@@ -31,6 +32,14 @@ BAR_CELLS, MIN_CELLS = 30, 10
 Rows = Sequence[Sequence[object]]
 size, duration = formatting.size, formatting.duration
 owes_json = False  # whether --json was given, and no JSON has been printed yet
+arguments: Sequence[str] = ()  # of the running command
+
+
+def masked_error(text: str) -> str:
+    """Mask the secrets of the URIs among the command's arguments, which any error may quote."""
+    for argument in arguments:
+        text = masked_in(text, argument)
+    return text
 
 
 def uses_colour(stream: TextIO) -> bool:

@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from dynamo_ray.uris import masked
+
 # Matches the decimal values that `exact.add` can increment.
 NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
@@ -327,6 +329,12 @@ class BackupNotFoundError(BackupError):
     """No backup exists with the given name or at the given location."""
 
 
+class BackupUnavailableError(BackupError):
+    """The object store of a backup is unavailable. This says nothing about the backup itself."""
+
+    retryable = True
+
+
 class BackupRefusedError(BackupError, ValueError):
     """A backup was rejected because it is incomplete, damaged, too new, or not a backup at all.
 
@@ -372,5 +380,13 @@ def shown(given: object) -> str:
         return f"a huge {type(given).__name__}"
 
 
-_SHORT = reprlib.Repr()
+class _MaskingRepr(reprlib.Repr):
+    def repr_str(self, x: str, level: int) -> str:
+        return super().repr_str(masked(x), level)
+
+    def repr_instance(self, x: Any, level: int) -> str:
+        return masked(super().repr_instance(x, level))
+
+
+_SHORT = _MaskingRepr()
 _SHORT.maxlevel, _SHORT.maxstring, _SHORT.maxother = 2, 200, 200

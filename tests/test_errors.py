@@ -47,6 +47,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.DataDirectoryError("no"), ValueError, False, {}),
     (errors.BackupError("no"), DynamoError, False, {}),
     (errors.BackupNotFoundError("no"), errors.BackupError, False, {}),
+    (errors.BackupUnavailableError("no"), errors.BackupError, True, {}),
     (errors.BackupRefusedError("no", {"f": "w"}), ValueError, False, {"damaged": {"f": "w"}}),
     (errors.ClosedError("no"), ConnectionError, False, {}),
     (

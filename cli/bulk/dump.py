@@ -14,6 +14,8 @@ from json.encoder import encode_basestring
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
+from dynamo_ray.uris import masked
+
 from .. import render
 from ..add_ons.shared import _shown
 from ..connect import ClusterAccess, connected
@@ -99,6 +101,10 @@ async def dump(
     With --exact, only exact (linearizable) keys are dumped, with their version numbers and expiry
     times.
     """
+    if "://" in file:
+        raise UsageError(
+            f"cannot dump to the URI {masked(file)}; use a local file, or - to pipe it to an upload"
+        )
     path = None if file == "-" else Path(file)
     if path is None:
         render.owes_json = False  # an error must not become a row of the dump

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
+from dynamo_ray.uris import SCHEME
 
 from ..exits import CommandError, UsageError
 from .csv_rows import CsvSource
@@ -196,6 +197,8 @@ def open_source(
     if path == STANDARD_INPUT:
         return open_file(path, form, columns, bounds)
     if not path.exists():
+        if SCHEME.match(str(path)):
+            raise UsageError("cannot load from a URI; download the file, or pipe it in and give -")
         raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
     folder = Path(os.path.abspath(path))
     if not path.is_dir():

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import __version__
+from dynamo_ray.uris import without_secrets
 
 from .. import render
 from ..attach import internals_of
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
 OVERWRITING = (
     "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
     " that were created later stay"
+)
+NO_SECRETS = (
+    "the backup's URI is shown without credentials; to use it, add them or set them in the"
+    " environment"
 )
 WAY_BACK = "--overwrite, and --prefix to select keys"
 # The wording for each field of RestoreCounts: after a restore, and in a dry run.
@@ -68,7 +73,9 @@ async def create(
     if as_json:
         render.show_result("backup/1", **_backup_as_json(result))
     else:
-        render.show(backup_in(uri, result.name))
+        render.show(backup_in(without_secrets(uri), result.name))
+        if without_secrets(uri) != uri:
+            render.log(NO_SECRETS, "yellow")
     missing = result.origin.missing
     render.log(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
     if missing:
@@ -90,7 +97,7 @@ def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = J
             | (_backup_as_json(one.backup) if one.backup else {})
             for one in found
         ]
-        render.show_result("backups/1", uri=uri, backups=backups)
+        render.show_result("backups/1", uri=without_secrets(uri), backups=backups)
         return
     heads = ["name", "state", "cluster", "made", "keys", "bytes", "exact keys"]
     rows = [_row(one) for one in found]
@@ -105,7 +112,8 @@ def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
     """Check a backup for damage, without restoring it.
 
     Verifies the checksums, and that each key is well-formed and stored under the right partition.
-    If any files are damaged, lists them and exits with code 9.
+    If any files are damaged, lists them and exits with code 9. If the object store is unavailable,
+    exits with code 4.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.backup import verify as check
@@ -118,7 +126,8 @@ def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
     for path, problem in damaged.items():
         render.log(f"{path}: {problem}", "red")
     if damaged:
-        text = f"{len(damaged)} of {len(found.files)} files are damaged; use another backup"
+        files = len(found.files) + len(found.exact_files)
+        text = f"{len(damaged)} of {files} files are damaged; use another backup"
         raise CommandError(Exit.DEGRADED, text)
     render.log(f"{found.name} is sound: {_sizes(found)}")
 
@@ -142,18 +151,20 @@ async def restore(
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.
     """
-    from dynamo_ray.admin.backup import opened
+    from dynamo_ray.admin.backup import accessing, opened
     from dynamo_ray.admin.restore import restore as run_restore
     from dynamo_ray.admin.restore_selection import described
 
-    folder, found = await asyncio.to_thread(opened, backup)
+    with accessing():
+        folder, found = await asyncio.to_thread(opened, backup)
     name = name or name_of(target)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
     how = OVERWRITING if overwrite else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
     start = key_bytes(prefix or "")
     if start:
-        selection, warning = await asyncio.to_thread(described, folder, found, start)
+        with accessing():
+            selection, warning = await asyncio.to_thread(described, folder, found, start)
         render.log(selection)
         if warning:
             render.log(warning, "yellow")

@@ -13,18 +13,33 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
+from dynamo_ray.admin.backup_retries import ending_retries, retried
 from dynamo_ray.admin.exact import Values, rows_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.scan.listing import ExactRow
 from dynamo_ray.core.scan.partition_scan import Rows
-from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedError, UnavailableError
+from dynamo_ray.errors import (
+    BackupError,
+    BackupNotFoundError,
+    BackupRefusedError,
+    BackupUnavailableError,
+    UnavailableError,
+)
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
 from dynamo_ray.storage.disk import Folder
-from dynamo_ray.storage.errors import MissingFileError, NewerFormatError, StorageError
+from dynamo_ray.storage.errors import (
+    UNREADABLE,
+    MissingFileError,
+    NewerFormatError,
+    OutageError,
+    ReadFailedError,
+    StorageError,
+)
 from dynamo_ray.storage.locations import RemoteFolder, open_location
+from dynamo_ray.uris import SecretUri, masked
 from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4
@@ -36,7 +51,17 @@ T = TypeVar("T", Rows, list[ExactRow])
 OnProgress = Callable[[int, int, int, int], None]
 
 
-__all__ = ["Backup", "Listed", "OnProgress", "backup_in", "create", "listing", "opened", "verify"]
+__all__ = [
+    "Backup",
+    "Listed",
+    "OnProgress",
+    "accessing",
+    "backup_in",
+    "create",
+    "listing",
+    "opened",
+    "verify",
+]
 
 
 class Listed(NamedTuple):
@@ -60,7 +85,7 @@ async def create(
     nodes answer, and BackupError if writing fails. Either error leaves an unfinished backup.
     """
     with _converting_errors():
-        folder = await asyncio.to_thread(open_location, where, new=True)
+        folder = await asyncio.to_thread(open_location, where, new=True, retrying=retried)
         async with open_reader(session, credentials, is_backup=True) as reader:
             name = await asyncio.to_thread(_new_name, folder, reader.config.name)
             created_ms = runtime.wall_ms()
@@ -91,7 +116,7 @@ def _new_name(folder: Folder, cluster: str) -> str:
 def listing(where: str) -> list[Listed]:
     """List the backups at the path or URI `where`. Raises BackupError if it cannot be read."""
     with _converting_errors():
-        folder = open_location(where)
+        folder = open_location(where, retrying=retried)
         return [_entry(folder, name) for name in archive.backup_names(folder)]
 
 
@@ -99,7 +124,7 @@ def opened(where: str) -> tuple[Folder, Backup]:
     """Open the finished backup at a path or URI, and return (its parent folder, its manifest)."""
     place, name = _parent_and_name(where)
     with _converting_errors():
-        folder = open_location(place)
+        folder = open_location(place, retrying=retried)
         if not folder.exists(name):
             raise BackupNotFoundError(
                 f"there is no backup {name!r} in {folder.name}; `dynamo-ray backup list` shows the"
@@ -111,19 +136,22 @@ def opened(where: str) -> tuple[Folder, Backup]:
                 f" {archive.MANIFEST}); use another backup"
             )
     try:
-        return folder, archive.read_backup(folder, name)
+        with accessing():
+            return folder, archive.read_backup(folder, name)
     except StorageError as error:
         raise BackupRefusedError(str(error), {archive.MANIFEST: str(error)}) from error
 
 
 def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str, str]:
+    """Return {path: damage} for a backup. Raises BackupError if a file cannot be read."""
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
-    for path, file, problem in archive.verify(folder, backup):
-        done, keys, size = done + 1, keys + file.records, size + file.size
-        on_progress(done, files, keys, size)
-        if problem:
-            damaged[path] = problem
+    with accessing():
+        for path, file, problem in archive.verify(folder, backup):
+            done, keys, size = done + 1, keys + file.records, size + file.size
+            on_progress(done, files, keys, size)
+            if problem:
+                damaged[path] = problem
     return damaged
 
 
@@ -215,6 +243,8 @@ def _entry(folder: Folder, name: str) -> Listed:
         if not archive.is_finished(folder, name):
             return Listed(name, UNFINISHED, None, f"it has no {archive.MANIFEST}")
         return Listed(name, COMPLETE, archive.read_backup(folder, name))
+    except UNREADABLE:
+        raise  # or a program that looks for the newest whole backup would take an older one
     except NewerFormatError as error:
         return Listed(name, NEWER, None, str(error))
     except StorageError as error:
@@ -223,7 +253,8 @@ def _entry(folder: Folder, name: str) -> Listed:
 
 def backup_in(place: str, name: str) -> str:
     path, options = _split(place)
-    return f"{path.rstrip('/')}/{name}{options}"
+    where = f"{path.rstrip('/')}/{name}{options}"
+    return where if masked(where) == where else SecretUri(where)
 
 
 def _parent_and_name(where: str) -> tuple[str, str]:
@@ -231,8 +262,8 @@ def _parent_and_name(where: str) -> tuple[str, str]:
     place, slash, name = path.rstrip("/").rpartition("/")
     if not archive.NAME.fullmatch(name):
         raise BackupNotFoundError(
-            f"the path {where} does not end in a backup's name; `dynamo-ray backup list` shows the"
-            " names"
+            f"the path {masked(where)} does not end in a backup's name; `dynamo-ray backup list`"
+            " shows the names"
         )
     return (place or slash or ".") + options, name
 
@@ -243,9 +274,25 @@ def _split(where: str) -> tuple[str, str]:
 
 
 @contextmanager
+def accessing(outcome: str = "") -> Iterator[None]:
+    """Raise BackupError, prefixed with `outcome`, if the block cannot get at a backup's files.
+
+    Other storage errors pass through, and mean damage. Retries end when the block is left.
+    """
+    try:
+        with ending_retries():
+            yield
+    except OutageError as error:
+        raise BackupUnavailableError(f"{outcome}{error}") from error
+    except ReadFailedError as error:
+        raise BackupError(f"{outcome}{error}") from error
+
+
+@contextmanager
 def _converting_errors() -> Iterator[None]:
     try:
-        yield
+        with accessing():
+            yield
     except MissingFileError as error:
         raise BackupNotFoundError(
             f"there is no backup to read, because {error}; check the backup's path or URI"

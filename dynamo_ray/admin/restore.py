@@ -28,7 +28,7 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import add, not_
 from typing import Any, NamedTuple
 
-from dynamo_ray.admin.backup import OnProgress, verify
+from dynamo_ray.admin.backup import OnProgress, accessing, verify
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.admin.restore_blocks import Planner, compare
@@ -102,9 +102,11 @@ async def restore(
     With `overwrite`, their values replace the current ones. Otherwise the two are merged.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged. Raises
-    UnavailableError if too few nodes answer; it is then safe to restore again.
+    UnavailableError if too few nodes answer, and BackupError if a file cannot be read; it is then
+    safe to restore again.
     """
-    damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
+    with accessing():
+        damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
     if damaged:
         names = ", ".join(sorted(damaged))
         raise BackupRefusedError(

@@ -6,6 +6,7 @@ from bisect import insort
 from collections.abc import Iterator
 
 from dynamo_ray.add_ons import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
+from dynamo_ray.admin.backup import accessing
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
@@ -46,10 +47,11 @@ def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
     """
     count, first = 0, list[bytes]()
     try:
-        for key in _selected(folder, backup, prefix):
-            count += 1
-            insort(first, key)
-            del first[EXAMPLES:]
+        with accessing():
+            for key in _selected(folder, backup, prefix):
+                count += 1
+                insort(first, key)
+                del first[EXAMPLES:]
     except StorageError as error:
         raise BackupRefusedError(str(error)) from error
     names = ", ".join(map(quoted, first)) + ", …" * (count > EXAMPLES)

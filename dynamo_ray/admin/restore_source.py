@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from itertools import groupby
 from typing import TypeVar, cast
 
+from dynamo_ray.admin.backup import accessing
 from dynamo_ray.core.scan.listing import ExactRow
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import partitions_of
@@ -55,7 +56,8 @@ class Source:
             end = (partition + 1) * self.backup.origin.partitions
             while unread and unread[-1] * self.partitions < end:
                 try:
-                    rows = await asyncio.to_thread(read, file := unread.pop())
+                    with accessing("the restore stopped partway, and must be repeated: "):
+                        rows = await asyncio.to_thread(read, file := unread.pop())
                 except StorageError as error:  # the file was damaged after it was verified
                     raise BackupRefusedError(
                         "the restore stopped partway because a file of the backup"

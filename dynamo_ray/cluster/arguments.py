@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from dynamo_ray.client.arguments import int_of, seconds_of
 from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.uris import masked
 
 T = TypeVar("T")
 MAX_MAGNITUDE = 2**64
@@ -80,5 +81,5 @@ def wrong_type_text(name: str, value: Any, what: str) -> str:
 
 
 def short_repr(value: Any) -> str:
-    text = " ".join(repr(value).split())
+    text = " ".join(masked(repr(value)).split())
     return text if len(text) <= 60 else f"{text[:57]}..."

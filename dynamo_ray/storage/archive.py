@@ -28,6 +28,7 @@ from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Columns, Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
+    UNREADABLE,
     DamagedFileError,
     ForeignDirectoryError,
     NewerFormatError,
@@ -278,7 +279,10 @@ def _read(
 
 
 def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, str]]:
-    """Check each file of a backup, and yield (path, manifest entry, error message or "")."""
+    """Check each file of a backup, and yield (path, manifest entry, damage or "").
+
+    Raises one of UNREADABLE if a file cannot be read.
+    """
     for files, path_of, read in (
         (backup.files, backup.path, read_file),
         (backup.exact_files, backup.exact_path, read_exact_file),
@@ -287,6 +291,8 @@ def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, 
             problem = ""
             try:
                 read(folder, backup, partition)
+            except UNREADABLE:
+                raise
             except StorageError as error:
                 problem = str(error)
             yield path_of(partition), entry, problem

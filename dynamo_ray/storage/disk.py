@@ -108,6 +108,10 @@ class Disk(Folder, Protocol):
         """Close all files and release the lock. Idempotent."""
 
 
+class SparseFileError(OSError):
+    """A file is far longer than the space that it occupies."""
+
+
 class FileHandle:
     __slots__ = ("fd",)
 
@@ -394,7 +398,7 @@ def boot_id() -> str:
 def _refuse_sparse(size: int, found: os.stat_result) -> None:
     on_disk = found.st_blocks * 512
     if size > max(SPARSE_BYTES, on_disk * SPARSE_RATIO):
-        raise OSError(
+        raise SparseFileError(
             f"the file is sparse and probably corrupt: its length is {found.st_size:,} bytes,"
             f" but it occupies only {on_disk:,} bytes on disk"
         )

@@ -24,6 +24,14 @@ class ReadFailedError(StorageError):
         super().__init__(f"cannot read {path} ({reason}); {advice}")
 
 
+class OutageError(StorageError):
+    """An object store failed or did not answer. The request is safe to repeat."""
+
+
+# These errors say nothing about a file: it is neither known to be damaged nor to be missing.
+UNREADABLE = (ReadFailedError, OutageError)
+
+
 class WriteFailedError(StorageError):
     """A write failed because the disk is full or faulty. About `written` bytes were written."""
 

@@ -23,7 +23,7 @@ LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
 LAYERS["add_ons"] = set()
 PURE = set(LAYERS)
-BASE = PURE | {"errors"}
+BASE = PURE | {"errors", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
@@ -40,7 +40,8 @@ LAYERS |= {
     "process.polling": set(),
     "process.forks": {RAY_INTERNALS},
     RAY_INTERNALS: {"errors"},
-    "errors": PURE,
+    "uris": set(),
+    "errors": {"uris"} | PURE,
     "resolvers": BASE,
     "codecs": BASE,
     "codecs.add_ons": {"resolvers"} | BASE,

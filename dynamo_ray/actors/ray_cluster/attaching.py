@@ -26,6 +26,7 @@ from dynamo_ray.profiles.files import LOCAL_ADDRESS
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, QUIET, with_defaults
 from dynamo_ray.server.ray_settings import DAY_S
+from dynamo_ray.uris import masked
 
 PROBE_S = 5.0
 # The HTTP/2 client preface and an empty SETTINGS frame. A gRPC server replies with SETTINGS.
@@ -80,7 +81,8 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
         )
     if "://" in wanted and not wanted.startswith("ray://"):
         raise ClusterNotFoundError(
-            f"{wanted} is not a valid Ray address; use the form HOST:PORT, as `ray start` prints it"
+            f"{masked(wanted)} is not a valid Ray address; use the form HOST:PORT, as"
+            " `ray start` prints it"
         )
     wanted = reachable(_latest_local() if wanted == "auto" else wanted)
     keep_token_private()

@@ -1,0 +1,38 @@
+"""Makes the pyarrow file system for a URI, with time limits on its requests."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import fs
+
+SILENCE_S = 5.0  # a request fails when no bytes have moved for this long
+# pyarrow accepts these options only in a URI, so a file system that is made anew would lose them.
+URI_ONLY = re.compile(r"[?&](tls_|smart_defaults)")
+# With a slash in the secret key, the access key may pass for a bucket and the secret for a path.
+BARE_SECRET = re.compile(r"s3://[^/?#@]*:[^/?#@]*[/?#].*@", re.DOTALL)
+MALFORMED = "the URI is malformed; percent-encode special characters, such as / in a secret as %2F"
+
+
+def system_at(uri: str) -> tuple[Any, str]:
+    """Return (file system, path in it). Its errors may quote the secrets in `uri`."""
+    if BARE_SECRET.match(uri):
+        raise pa.ArrowInvalid(MALFORMED)
+    if uri.startswith(("gs://", "gcs://")) and "retry_limit_seconds=" not in uri:
+        uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={SILENCE_S:g}"  # not 15 minutes
+    try:
+        system, path = fs.FileSystem.from_uri(uri)
+    except (ValueError, ImportError) as error:
+        # These two errors name the offending character, which may be part of a secret.
+        is_malformed = isinstance(error, UnicodeError) or "Cannot parse URI" in str(error)
+        raise pa.ArrowInvalid(MALFORMED if is_malformed else str(error)) from None
+    if system.type_name != "s3" or URI_ONLY.search(uri):
+        return system, path
+    # A URI cannot set time limits, and pyarrow's own retries take minutes if a server hangs.
+    _, (options,) = system.__reduce__()
+    options |= {"connect_timeout": SILENCE_S, "request_timeout": SILENCE_S}
+    if "allow_delayed_open" in options:  # a small file then takes one request instead of three
+        options["allow_delayed_open"] = True
+    return fs.S3FileSystem(**options, retry_strategy=fs.AwsDefaultS3RetryStrategy(1)), path
