@@ -19,6 +19,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2 # for the S3 server of the backup tests
       - run: .ci/run
         env:
           PYTHON: python3.11
