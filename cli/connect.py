@@ -42,7 +42,7 @@ def connect_args(target: Target) -> ConnectArguments:
     name = name_of(target)
     profile = load_profile(name)
     if profile is None:
-        return ConnectArguments(name)  # will be looked up in the Ray cluster at RAY_ADDRESS
+        return ConnectArguments(name, token=token)  # looked up in the Ray cluster at RAY_ADDRESS
     return ConnectArguments(name, ",".join(profile.addresses), token or profile.token)
 
 

@@ -18,7 +18,16 @@ with silent_interrupt():
     from . import render, streams, version
     from .add_ons import redis_port
     from .bulk import dump, load
-    from .cluster import delete_cluster, list_clusters, restart, settings, start, stop, upgrade
+    from .cluster import (
+        delete_cluster,
+        list_clusters,
+        restart,
+        secret,
+        settings,
+        start,
+        stop,
+        upgrade,
+    )
     from .demo import demo, sim
     from .exits import Exit, ExitStatus, exit_status_of
     from .help import (
@@ -74,6 +83,9 @@ def _add_commands(application: typer.Typer) -> None:
 
     add(CLUSTERS, start.start, stop.stop, list_clusters.clusters, delete_cluster.delete_cluster)
     add(CLUSTERS, settings.settings, restart.restart, upgrade.upgrade, redis_port.redis)
+    add(CLUSTERS, secret.token)
+    about = "Change the cluster's secret and tokens while it serves."
+    add_group(CLUSTERS, "secret", about, secret.rotate, secret.revoke)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
     add(MONITORING, ready.ready)
     about = "Add, drain, remove, replace, kill or snapshot storage nodes."

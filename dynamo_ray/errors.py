@@ -298,6 +298,10 @@ class WrongTypeError(BadRequestError, TypeError):
     """An argument has the wrong type. In a multi-key call, only the affected key fails."""
 
 
+class ReadOnlyTokenError(BadRequestError):
+    """A client with the read-only token tried to change something. Nothing was changed."""
+
+
 class AnswerTooLongError(BadRequestError):
     """The reply to a multi-key request is too large to send. The client retries with fewer keys."""
 

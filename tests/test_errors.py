@@ -41,6 +41,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.AnswerTooLongError(), ValueError, False, {}),
     (errors.ClusterNotFoundError("none"), ConnectionError, False, {}),
     (errors.ClusterExistsError("one"), ValueError, False, {}),
+    (errors.ReadOnlyTokenError("no"), ValueError, False, {}),
     (errors.AuthenticationError("no"), ConnectionError, False, {}),
     (errors.RestoreStoppedError(2, 1, ["n2"]), errors.UnavailableError, True, {"alive": 1}),
     (errors.UnsafeChangeError([7], 2), DynamoError, False, {"partitions": (7,), "least": 2}),

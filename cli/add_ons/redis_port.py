@@ -43,7 +43,7 @@ def redis(
 
     Exits with code 9 if the port has a problem.
     """
-    from dynamo_ray.redis.admin.urls import status_and_token
+    from dynamo_ray.cluster.by_address import status_and_token
 
     if url and (port or as_json):
         raise UsageError("--url cannot be combined with --port or --json; run it by itself")

@@ -25,6 +25,7 @@ import ray
 from ray.util.annotations import RayDeprecationWarning
 
 from dynamo_ray.actors import disk_names, fleet, member_logs, rate_limits
+from dynamo_ray.actors.access import current_secrets
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
@@ -49,7 +50,7 @@ from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.ray_worker import lower_oom_score
-from dynamo_ray.wire.keys import CLIENT, PEER
+from dynamo_ray.wire.keys import CLIENT, PEER, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
 Founding = dict[str, Any]
@@ -170,13 +171,30 @@ class MemberActor:
             raise CrashLoopError(self._run.describe())
         self._run.begin()
         try:
+            if _actor_id():
+                changed = await asyncio.to_thread(current_secrets.read, self.config.cluster_id)
+                self.secrets = changed or self.secrets
             server = await self._open()
         except Exception as error:
             self._run.note(f"{type(error).__name__}: {error}")
             raise
         self._run.note("")
         asyncio.get_running_loop().call_later(SETTLED_S, self._run.forget)
+        if _actor_id():
+            in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
+            apply = partial(in_loop, self._set_secrets, server)
+            _in_background(current_secrets.follow, self.config.cluster_id, apply, self._stopping)
         return server
+
+    def _set_secrets(self, server: Member, secrets: list[bytes]) -> None:
+        server.set_secrets(secrets)
+        self.secrets = secrets
+
+    def _secret_report(self) -> dict[str, Any]:
+        if (server := self.hosted.server) is None:
+            return {}
+        ids = [token_id(client_token(one)) for one in self.secrets]
+        return {"token_ids": ids, "old_users": self.hosted.call(server.old_secret_users)}
 
     def _on_sigterm(self, *_: Any) -> None:
         """Stop the server, then exit with an error so that Ray restarts the actor."""
@@ -189,7 +207,8 @@ class MemberActor:
         return view_from(self.founding["view"])
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        return self.hosted.describe(wait_s) | self._config_status()
+        rotated = {"has_new_secret": True} if self.secrets != self.founding["secrets"] else {}
+        return self.hosted.describe(wait_s) | self._config_status() | rotated
 
     def _config_status(self) -> dict[str, Any]:
         config = self.config
@@ -198,7 +217,8 @@ class MemberActor:
     def introduce(self) -> Founding:
         rows = self.hosted.view_rows(ANSWER_S)
         is_current = bool(rows) and not self._began_stale
-        return {**self.founding, "view": rows or self.founding["view"], "is_current": is_current}
+        current = {"secrets": self.secrets, "view": rows or self.founding["view"]}
+        return {**self.founding, **current, "is_current": is_current}
 
     def learn(self, rows: list[Any]) -> None:
         self.hosted.call(lambda: self.hosted.server.learn(view_from(rows)))

@@ -3,7 +3,7 @@
 Usually a member is stopped and Ray restarts its actor. A new actor is created instead if:
 
 - the old actor no longer exists,
-- the settings or the encryption mode change, because Ray would reuse the old arguments, or
+- the settings, the secret or the encryption mode change, as Ray would reuse the old arguments, or
 - the actor comes from an early release, and would stay dead if its restart failed (actor_stub.py).
 """
 
@@ -225,7 +225,8 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
         is_coordinator = member.role == COORDINATOR
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
         ray.wait([closing], timeout=STOP_S)
-        if member.name in observed.lasting - observed.outdated and member.encrypt == encrypt:
+        is_same = member.name in observed.lasting - observed.outdated and member.encrypt == encrypt
+        if is_same and not observed.described[member.name].get("has_new_secret"):
             ray.kill(handle, no_restart=False)
             return
         fleet.remove(cluster, member.role, [member.name])

@@ -14,6 +14,8 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.read_only import ONLY_READS
+from dynamo_ray.errors import ReadOnlyTokenError
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
@@ -80,12 +82,15 @@ class NodeConnections:
         if connection is None:
             return None
         try:
-            return await connection.request(kind, tuple(fields), timeout_s)
+            reply = await connection.request(kind, tuple(fields), timeout_s)
         except CallError:
             if self._connections.get(node) is connection:
                 del self._connections[node]
             connection.close()
             return None
+        if reply[0] == Refused.KIND and message_in(reply) == ONLY_READS:
+            raise ReadOnlyTokenError(ONLY_READS.text)
+        return reply
 
     async def ask_all(
         self, nodes: Collection[bytes], kind: int, fields: Sequence[Any] = ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.admin.exact import scan_exact
@@ -15,25 +16,44 @@ from dynamo_ray.cluster.connecting import (
     ConnectArguments,
     admin_session,
     client_of,
+    credentials_of,
     iterate,
+    open_with_token,
     run_in_thread,
 )
+from dynamo_ray.wire.keys import read_only_token
 
 REPR_S = 2.0
 
 
 def status(addresses: Sequence[str], token: str) -> Status:
     """Return the status of the cluster at these addresses, without using Ray."""
+    return status_and_token(arguments_for(addresses, token), members_only=True)[0]
 
-    async def query() -> Status:
-        async with admin_session(arguments_for(addresses, token)) as (session, credentials):
-            return await query_status(session, credentials)
+
+def status_and_token(arguments: ConnectArguments, members_only: bool = False) -> tuple[Status, str]:
+    """Return a cluster's status, and the token that it accepted."""
+
+    async def query() -> tuple[Status, str]:
+        client, token = await open_with_token(arguments, members_only)
+        try:
+            return await query_status(client.session, credentials_of(token)), token
+        finally:
+            await client.close(0)
 
     return run_in_thread(query())
 
 
-async def count_nodes(addresses: Sequence[str], token: str) -> int:
-    async with admin_session(arguments_for(addresses, token, timeout_s=REPR_S)) as (session, _):
+async def tokens(arguments: ConnectArguments) -> tuple[str, str]:
+    """Return the token that a cluster accepted, and the read-only token that belongs to it."""
+    client, token = await open_with_token(arguments, members_only=True)
+    await client.close(0)
+    return token.strip(), read_only_token(token.strip())
+
+
+async def count_nodes(arguments: ConnectArguments) -> int:
+    quick = replace(arguments, defaults=(("timeout_s", REPR_S),))
+    async with admin_session(quick) as (session, _):
         return len(session.placement().ring.members)
 
 
@@ -44,9 +64,11 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
     answer, keys could be missing, so UnavailableError is raised. With `exact`, yields the exact
     (linearizable) keys instead; a majority of each partition's owners must then answer.
     """
+    return scan_pages(arguments_for(addresses, token), exact)
 
+
+def scan_pages(arguments: ConnectArguments, exact: bool) -> Iterator[list[bytes]]:
     async def pages() -> AsyncGenerator[list[bytes], None]:
-        arguments = arguments_for(addresses, token)
         async with admin_session(arguments, members_only=False) as (session, credentials):
             scan_all = scan_exact if exact else scan_keys
             async with aclosing(scan_all(session, credentials)) as found:

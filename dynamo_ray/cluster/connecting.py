@@ -56,7 +56,7 @@ from dynamo_ray.profiles.files import (
 from dynamo_ray.profiles.lookup import is_kept, missing
 from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, TokenError
-from dynamo_ray.wire.keys import Credentials, client_credentials
+from dynamo_ray.wire.keys import Credentials, client_credentials, is_read_only, token_id
 from dynamo_ray.wire.options import Options
 
 if TYPE_CHECKING:
@@ -81,8 +81,12 @@ class ConnectArguments:
     coordination: str = "server"
     transport: str = "wire"
     defaults: tuple[tuple[str, Any], ...] = ()
+    origin: tuple[str, str] | None = None
+    """The cluster's name and id, if `token` was looked up, and may be looked up again."""
 
 
+# The pickles of earlier releases lack the last fields, which then get their defaults.
+ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
 Way = ConnectArguments  # its name in the clients that earlier releases have pickled
 
 
@@ -112,7 +116,8 @@ def connect(
     """Connect to the cluster `name`, or to the one at `address` ("host:port", or a list of them).
 
     If neither is given, connects to the cluster named in DYNAMO_RAY_CLUSTER, or else to the only
-    running cluster. `address` also needs `token`, the cluster's client token.
+    running cluster. `address` also needs `token`, the cluster's client token. With
+    `Cluster.read_only_token` as `token`, every write raises ReadOnlyTokenError.
 
     Values are bytes, unless `codec` converts them: a name such as "objects", a type such as a
     dataclass, or an object with `encode` and `decode`.
@@ -157,6 +162,18 @@ async def connect_async(
     arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
     return (await open_async(arguments))._share().with_options(codec=chosen)
+
+
+def connect_found(
+    found: ConnectArguments,
+    resolver: Resolver[Any] | None = None,
+    codec: Any = None,
+    **defaults: Any,
+) -> Client[Any]:
+    """Connect like `connect`, to the address and with the token of an earlier lookup."""
+    arguments = connect_args(None, found.address, found.token, resolver, "server", "wire", defaults)
+    chosen = codecs.codec(bytes if codec is None else codec)
+    return client_of(replace(arguments, origin=found.origin)).with_options(codec=chosen)
 
 
 def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
@@ -276,6 +293,11 @@ def connect_args(
             "coordination='client' and transport='ray' cannot be used with address=...; connect"
             " by the cluster's name instead"
         )
+    if is_read_only(token) and (coordination, transport) != ("server", "wire"):
+        raise BadRequestError(
+            "coordination='client' and transport='ray' need full access, and cannot be used with"
+            " a read-only token; omit them"
+        )
     if unknown := defaults.keys() - {"r", "w", "strict", "timeout_s"}:
         raise WrongTypeError(
             f"connect() got an unexpected keyword argument {min(unknown)!r}; the request options"
@@ -315,14 +337,17 @@ async def _connect_first(
     else:
         addresses = [*filter(None, arguments.address.split(","))]
         locations = iter([Location(addresses, arguments.token or "")])
+    if is_read_only(arguments.token):  # a lookup by name finds the full token
+        locations = (replace(one, token=arguments.token or "") for one in locations)
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
-        if known is not None and found is not known and {*found.addresses} <= {*known.addresses}:
-            continue  # these addresses have just been tried
+        if known is not None and found is not known and found.token == known.token:
+            if {*found.addresses} <= {*known.addresses}:
+                continue  # these addresses have just been tried
         try:
-            return await _session(arguments, found, members_only), found
+            return await _with_current_token(arguments, found, members_only)
         except (ClusterNotFoundError, AuthenticationError) as error:
             problem = error
     refusal = problem.__cause__
@@ -336,12 +361,35 @@ async def _connect_first(
     raise problem
 
 
+async def _with_current_token(
+    arguments: ConnectArguments, location: Location, members_only: bool
+) -> tuple[Session, Location]:
+    """Open a session. If a token that was looked up earlier is out of date, look it up again."""
+    finder = _Finder(arguments, location.token)
+    try:
+        session = await _session(arguments, location, members_only)
+    except AuthenticationError:
+        if not (arguments.origin and await finder.renew(b"")):
+            raise
+    else:
+        wanted_id = session.wanted_token_id
+        try:
+            if not (session.renew and wanted_id and await finder.renew(wanted_id)):
+                return session, location
+        except BaseException:
+            session.close()
+            raise
+        session.close()
+    location = replace(location, token=finder.token)
+    return await _session(arguments, location, members_only), location
+
+
 async def _session(arguments: ConnectArguments, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
         raise ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
     name = arguments.name or ""
-    finder = _Finder(arguments, location.token) if name else None
+    finder = _Finder(arguments, location.token)
     channels: dict[str, Channel] | None = None  # None means TCP
     opens: OpenChannel | None = None
     if arguments.transport == "ray":
@@ -351,13 +399,19 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     elif arguments.coordination == "client":
         from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 
-        assert finder is not None
-        channels = {"here": EmbeddedCoordinator(await _embedded(location), finder.embedded)}
+        channels = {
+            "here": EmbeddedCoordinator(await _embedded(location), finder.embedded, finder.secrets)
+        }
     options = Options(interval_s=0.5, missed_pings=10)
-    session = Session(seeds, credentials_of(location.token), channels, options, opens, finder)
+    session = Session(
+        seeds, credentials_of(location.token), channels, options, opens, finder if name else None
+    )
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
     timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
     await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only)
+    finder.cluster_id = session.cluster_id
+    if (name or arguments.origin) and not is_read_only(location.token):
+        session.renew = finder.renew
     return session
 
 
@@ -374,6 +428,7 @@ class Location:
     token: str = field(repr=False)
     patience_s: float = CONNECT_S
     details: dict[str, Any] = field(default_factory=dict, repr=False)  # Ray's reply, if queried
+    cluster_id: str = field(default="", compare=False)
 
 
 def locations_of(
@@ -397,7 +452,7 @@ def locations_of(
     if ray_address and remembered and not needs_ray:
         for known in (profile, found_before(name, ray_address)):
             if known and _is_in(known, ray_address):
-                yield Location(known.addresses, known.token, CACHED_ADDRESS_S)
+                yield Location(known.addresses, known.token, CACHED_ADDRESS_S, {}, known.cluster_id)
     if by_ray and (ray_address or needs_ray or is_connected()):
         try:
             details = _query_ray(name, "" if arguments.transport == "ray" else ray_address)
@@ -405,12 +460,13 @@ def locations_of(
             problem = error
         else:
             is_found = True
-            yield Location(details["addresses"], details["token"], details=details)
+            cluster_id = details["charter"]["cluster_id"]
+            yield Location(details["addresses"], details["token"], CONNECT_S, details, cluster_id)
     # If RAY_ADDRESS is set, ignore a local cluster of the same name in another Ray cluster.
     if profile is not None and (
         not ray_address or not ray_is_from_env or _is_in(profile, ray_address)
     ):
-        yield Location(profile.addresses, profile.token)
+        yield Location(profile.addresses, profile.token, cluster_id=profile.cluster_id)
     elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):
         raise problem
     elif not is_found:
@@ -435,14 +491,23 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
 def with_address(arguments: ConnectArguments) -> ConnectArguments:
     """Look up the cluster by name, and add its address and token to the `connect` arguments."""
     location = next(locations_of(arguments, remembered=False))
-    return replace(arguments, address=",".join(location.addresses), token=location.token)
+    arguments = replace(arguments, address=",".join(location.addresses))
+    if is_read_only(arguments.token):
+        return arguments
+    origin = arguments.name or "", location.cluster_id
+    return replace(arguments, token=location.token, origin=origin)
 
 
 class _Finder:
+    """Looks up a connected client's cluster again, ignoring other clusters of the same name."""
+
     def __init__(self, arguments: ConnectArguments, token: str) -> None:
-        self._arguments = arguments
-        self._token = token
+        name, self.cluster_id = arguments.origin or (arguments.name, "")
+        self._arguments = replace(arguments, name=name)
+        self.token = token
+        self._tried = {token}
         self._next_query_at = 0.0
+        self._from_ray: list[Location] = []  # its last answer
 
     async def __call__(self) -> list[tuple[str, int]]:
         return [parse_address(one) for found in await self._find() for one in found.addresses]
@@ -451,17 +516,44 @@ class _Finder:
         found = [location for location in await self._find() if location.details]
         return await _embedded(found[0]) if found else None
 
+    async def secrets(self) -> list[bytes]:
+        return next((one.details["secrets"] for one in await self._find() if one.details), [])
+
+    async def renew(self, wanted_id: bytes) -> Credentials | None:
+        """Switch to the token with this id, or with b"" to any that may be newer, if found."""
+
+        def fits(one: Location) -> bool:
+            if wanted_id:
+                return token_id(one.token) == wanted_id
+            is_new = one.token != self.token if one.details else one.token not in self._tried
+            return is_new and self._is_ours(one)
+
+        def find() -> Location | None:
+            # Saved tokens cannot be told from outdated ones without an id, so Ray then goes first.
+            found = self._locations() if wanted_id else iter([*self._locations()])
+            return next(filter(fits, chain(self._from_ray, found)), None)
+
+        if (location := await in_daemon_thread(find)) is None:
+            return None
+        self.token = location.token
+        self._tried.add(self.token)
+        return credentials_of(self.token)
+
     async def _find(self) -> list[Location]:
+        return await in_daemon_thread(lambda: [*filter(self._is_ours, self._locations())])
+
+    def _is_ours(self, location: Location) -> bool:
+        return location.token == self.token or "" != location.cluster_id == self.cluster_id
+
+    def _locations(self) -> Iterator[Location]:
         by_ray = time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
         if by_ray:
-            self._next_query_at = time.monotonic() + RAY_REQUERY_S
-
-        def find() -> Iterator[Location]:
-            with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates
-                yield from locations_of(self._arguments, by_ray=by_ray)
-
-        found = await in_daemon_thread(lambda: list(find()))
-        return [location for location in found if location.token == self._token]
+            self._next_query_at, self._from_ray = time.monotonic() + RAY_REQUERY_S, []
+        with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates
+            for location in locations_of(self._arguments, by_ray=by_ray):
+                if location.details:
+                    self._from_ray = [location]
+                yield location
 
 
 def run_in_thread(work: Coroutine[Any, Any, T]) -> T:

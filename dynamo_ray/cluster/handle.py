@@ -6,6 +6,7 @@ import atexit
 import os
 import signal
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Unpack, overload
 
 from dynamo_ray import actors
@@ -18,10 +19,11 @@ from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
 from dynamo_ray.cluster import backups
+from dynamo_ray.cluster.access import rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
-from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan, status
-from dynamo_ray.cluster.connecting import connect, run_in_thread
+from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan_pages, status_and_token
+from dynamo_ray.cluster.connecting import ConnectArguments, connect, connect_found, run_in_thread
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
@@ -30,6 +32,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import files
+from dynamo_ray.wire.keys import read_only_token
 
 
 class Cluster(NodeChanges, ClusterAddOns):
@@ -58,6 +61,11 @@ class Cluster(NodeChanges, ClusterAddOns):
         """An alias of `config`: the cluster's id, name, settings and initial nodes."""
         return self.config
 
+    @property
+    def read_only_token(self) -> str:
+        """A token for `dynamo_ray.connect` and the Redis port that allows only reads."""
+        return read_only_token(self.token)
+
     @overload
     def connect(self, *, codec: None = None, **options: Unpack[ClientOptions]) -> Client[bytes]: ...
 
@@ -69,22 +77,48 @@ class Cluster(NodeChanges, ClusterAddOns):
 
     def connect(self, **options: Any) -> Client[Any]:
         """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
-        where: dict[str, Any] = {"address": self.addresses, "token": self.token}
-        if options.keys() & {"coordination", "transport"}:
-            where = {"name": self.name}
-        client: Client[Any] = connect(**where, **options)
+        if not options.keys() & {"coordination", "transport"}:
+            return connect_found(self._arguments(), **options)
+        client: Client[Any] = connect(self.name, **options)
         return client
+
+    def _arguments(self) -> ConnectArguments:
+        origin = self.name, self.config.cluster_id.hex()
+        return replace(arguments_for(self.addresses, self.token), origin=origin)
 
     def status(self) -> Status:
         """Query every member and return the cluster's status. Takes at most about two seconds."""
-        return status(self.addresses, self.token)
+        status, self.token = status_and_token(self._arguments(), members_only=True)
+        return status
+
+    def rotate_secret(self) -> None:
+        """Give the cluster a new secret and new tokens while it serves. No member restarts.
+
+        The old tokens work until `revoke_old_secret`; until then, another call makes no further
+        secret. Clients that found the cluster by name or through a handle follow by themselves.
+        After an interruption, repeat the call. See docs/operating/tokens.md.
+
+        Raises TimeoutError if a member is not up, and BadRequestError if its release is too old.
+        """
+        self.token = rotating.rotate(self.config)
+
+    def revoke_old_secret(self, *, force: bool = False, wait_s: float = 60.0) -> None:
+        """Refuse the tokens and contexts from before `rotate_secret`.
+
+        Raises TimeoutError, and changes nothing, if connections still use an old token after
+        `wait_s`. With `force`, they are closed instead. After an interruption, repeat the call.
+        """
+        force, wait_s = bool_of("force", force), seconds_of("wait_s", wait_s)
+        if not wait_s >= 0:
+            raise BadRequestError(f"wait_s is {wait_s:g}; it must be at least 0")
+        self.token = rotating.revoke(self.config, force, wait_s)
 
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
         """Yield all keys in pages, each key once, including deleted keys.
 
         `exact` selects the linearizable keys. Raises UnavailableError if too few nodes answer.
         """
-        return scan(self.addresses, self.token, exact=exact)
+        return scan_pages(self._arguments(), exact)
 
     def backup(self, uri: str | os.PathLike[str], *, exact: bool = True) -> str:
         """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
@@ -92,7 +126,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         With `exact=False`, linearizable keys are left out. Raises UnavailableError if too few nodes
         answer, and BackupError if the folder cannot be written.
         """
-        arguments = arguments_for(self.addresses, self.token)
+        arguments = self._arguments()
         return backups.back_up(arguments, uri, bool_of("exact", exact))
 
     def restore(
@@ -227,7 +261,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         if self._is_stopped:
             return f"Cluster({self.name!r}, stopped)"
         try:  # the config has only the first nodes, and any process can add or remove one
-            count = run_in_thread(count_nodes(self.addresses, self.token))
+            count = run_in_thread(count_nodes(self._arguments()))
         except DynamoError:
             return f"Cluster({self.name!r}, not answering)"
         return f"Cluster({self.name!r}, {count} node{'s' * (count != 1)})"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import fleet, placement, pool, pool_setting, rate_limits
+from dynamo_ray.actors.access import current_secrets
 from dynamo_ray.actors.ray_cluster import attaching
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing
@@ -105,6 +106,7 @@ def start_members(
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
     rate_limits.clear(config.cluster_id)  # the config has the latest ones
+    current_secrets.clear(config.cluster_id)
     try:
         for m in present.ring.members:
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)

@@ -58,7 +58,8 @@ class Poller:
         due = loop.time()
         try:
             while True:
-                if self._collector is None or self._unanswered >= UNANSWERED_POLLS:
+                is_outdated = self._session is not None and self._session.has_new_token
+                if self._collector is None or is_outdated or self._unanswered >= UNANSWERED_POLLS:
                     if self._opening is None or self._opening.done():
                         self._opening = loop.create_task(self._open())
                 if self._collector is not None:

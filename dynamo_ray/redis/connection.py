@@ -67,7 +67,7 @@ class RedisConnection(asyncio.Protocol):
                 self._pipeline.is_busy, self._gets = True, data
                 self._server.plain_gets.read(keys, self._on_values)
                 return
-            if self._pipeline.begin_quick_write(data):
+            if self.session.may_write and self._pipeline.begin_quick_write(data):
                 return
         if self._has_discarded is None:
             self._pipeline.parser.feed(data)

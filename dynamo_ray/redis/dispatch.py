@@ -19,6 +19,11 @@ from dynamo_ray.redis.session import Session, Transaction
 NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the password."
 BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
 WITHOUT_DATABASE = BEFORE_AUTH | {"select", "ping", "echo", "client", "command", "info"}
+# What the read-only token allows besides reads of keys. Scripts then run as with EVAL_RO.
+FOR_READERS = WITHOUT_DATABASE | {
+    *("scan", "keys", "dbsize", "randomkey", "multi", "exec", "discard", "watch", "unwatch"),
+    *("eval", "eval_ro", "evalsha", "evalsha_ro", "script", "config", "role", "time", "wait"),
+}
 STEP, PLAN = Role.STEP, Role.PLAN
 
 
@@ -36,7 +41,7 @@ class Dispatcher(Session):
         """Start a Redis command. Return its reply, a Plan of key operations, or an awaitable."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
-            is_ready = self.is_authenticated and self.has_database
+            is_ready = self.may_write and self.has_database
             if command is None or not command.accepts(words) or not is_ready:
                 command = self._checked(command, words)
             self.server.commands[command.name] += 1
@@ -74,6 +79,9 @@ class Dispatcher(Session):
             raise wrong_arity(command.name)
         if not self.has_database and command.name not in WITHOUT_DATABASE:
             raise CommandError(refusals.WRONG_DATABASE)
+        is_read = command.is_on_keys and not command.writes
+        if not (self.may_write or is_read or command.name in FOR_READERS):
+            raise CommandError(refusals.READ_ONLY)
         return command
 
     def _queue(self, transaction: Transaction, command: Command, words: Words) -> Reply:

@@ -59,13 +59,22 @@ class RedisPort(Service):
         elif port != self.port:
             self.stop_serving()
             if self.server is None:
-                settings, passwords = self._coordinator.settings, map(client_token, self._secrets)
-                self.server = RedisServer(self._ask, settings, passwords, host.resident)
+                settings, tokens = self._coordinator.settings, map(client_token, self._secrets)
+                self.server = RedisServer(self._ask, settings, tokens, host.resident)
                 self._has_lua = has_lua()
             self.port = port
             if self._has_lua:
                 workers.start()  # now, while the installed code is still this process's
             self._opening = self._coordinator.spawn(self._listen(self.server, port))
+
+    def set_secrets(self, secrets: list[bytes]) -> None:
+        self._secrets = secrets
+        if self.server is not None:
+            self.server.set_tokens(map(client_token, secrets))
+
+    def old_secret_users(self) -> list[str]:
+        old = self.server.logins_without([client_token(self._secrets[0])]) if self.server else []
+        return [one.session.address.rpartition(":")[0] for one in old]
 
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
         self.is_supported = nodes_support(Level.REDIS)

@@ -20,6 +20,7 @@ from dynamo_ray.redis.commands.script_cache import ScriptCache
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.redis.store import Ask, Store
+from dynamo_ray.wire.keys import read_only_token
 
 MAX_CONNECTIONS = 10_000
 RESERVED_FILES = 512  # for the coordinator's connections to nodes and to other clients
@@ -30,6 +31,7 @@ ERROR_CODES = (
     "ERR EXECABORT NOAUTH NOPERM NOSCRIPT OOM OVERLOADED UNAVAILABLE UNKNOWN WRONGPASS".split()
 )
 TOO_MANY = "ERR max number of clients reached"  # redis-py compares the whole text
+REVOKED = "NOAUTH the cluster's secret has changed; use the new token as the password"
 WARNING_PERIOD_S = 60.0
 OUT_OF_BUFFERS = "ERR the server's buffers are full; send less at once, and read replies promptly"
 
@@ -38,6 +40,8 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 class Login(Protocol):
     is_authenticated: bool
+    password: bytes
+    address: str
 
     def description(self) -> str: ...
 
@@ -54,7 +58,7 @@ class OpenConnection(Protocol):
 
 class RedisServer:
     def __init__(
-        self, ask: Ask, settings: Settings, passwords: Iterable[str], used_memory: Callable[[], int]
+        self, ask: Ask, settings: Settings, tokens: Iterable[str], used_memory: Callable[[], int]
     ) -> None:
         self.settings = settings
         self.used_memory = used_memory
@@ -71,7 +75,7 @@ class RedisServer:
         self.commands: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
         self.disconnects: Counter[str] = Counter()
-        self._passwords = [password.encode() for password in passwords]
+        self._passwords = _passwords_of(tokens)
         self._buffered: dict[OpenConnection, int] = {}
         self._buffered_bytes = 0
         self._unchecked: list[OpenConnection] = []
@@ -79,6 +83,17 @@ class RedisServer:
 
     def is_password(self, given: bytes) -> bool:
         return any(hmac.compare_digest(given, password) for password in self._passwords)
+
+    def set_tokens(self, tokens: Iterable[str]) -> None:
+        """Accept these client tokens and their read-only tokens, and end all other logins."""
+        tokens = list(tokens)
+        self._passwords = _passwords_of(tokens)
+        for connection in self.logins_without(tokens):
+            connection.abort("no_password", REVOKED)
+
+    def logins_without(self, tokens: Iterable[str]) -> list[OpenConnection]:
+        valid = {b"", *_passwords_of(tokens)}
+        return [one for one in self.connections if one.session.password not in valid]
 
     def on_connected(self, connection: OpenConnection) -> None:
         self.accepted += 1
@@ -131,6 +146,10 @@ class RedisServer:
             "dynamo_redis_errors_total": [[code, self.errors[code]] for code in ERROR_CODES],
             "dynamo_redis_disconnects_total": [[*item] for item in self.disconnects.items()],
         }
+
+
+def _passwords_of(tokens: Iterable[str]) -> list[bytes]:
+    return [one.encode() for token in tokens for one in (token, read_only_token(token))]
 
 
 def _connection_limit() -> int:

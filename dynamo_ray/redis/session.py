@@ -69,7 +69,8 @@ class Session:
         self.reset()
 
     def reset(self) -> None:
-        self.is_authenticated = False
+        self.is_authenticated = self.may_write = False
+        self.password = b""
         self.has_database = True
         """False after a SELECT of a database that does not exist."""
         self.protocol = 2

@@ -27,6 +27,8 @@ from dynamo_ray.core.messages.kinds import (
     DIGESTS,
     LOCATED,
     NEWS,
+    REKEY,
+    REKEYED,
     STATUS,
     STATUS_ADDRESS,
     STATUS_CLOCK,
@@ -37,6 +39,7 @@ from dynamo_ray.core.messages.kinds import (
     WHERE,
 )
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.read_only import ONLY_READS, only_reads
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.core.release import VERSION
@@ -47,11 +50,12 @@ from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice
 from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.server.view_replies import ViewReplies
+from dynamo_ray.wire import rekeying
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
-from dynamo_ray.wire.keys import PEER, peer_credentials
+from dynamo_ray.wire.keys import PEER, READER, key_id, keys_by_id, peer_credentials, rotation_ids
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
@@ -78,7 +82,7 @@ def wall_ms() -> int:
 class Member:
     def __init__(self, config: ClusterConfig, secrets: list[bytes], me: bytes, view: View) -> None:
         self.config = config
-        self._view_replies = ViewReplies(config)
+        self._view_replies = ViewReplies(config, rotation_ids(secrets))
         self.settings = config.settings
         self.placement = placed(config, view)
         self.me = me
@@ -133,6 +137,35 @@ class Member:
     def connected_nodes(self) -> list[MemberRecord]:
         records = self.view.nodes()
         return [records[node] for node, peer in self.peers.items() if peer.connected]
+
+    @property
+    def secrets(self) -> list[bytes]:
+        return self._secrets
+
+    def set_secrets(self, secrets: list[bytes]) -> None:
+        """Use the first of `secrets`, accept all, and close the connections of any other secret."""
+        self._secrets = secrets
+        self._view_replies = ViewReplies(self.config, rotation_ids(secrets))
+        credentials = peer_credentials(secrets[0], self.config.cluster_id)
+        if self._options.encrypt:
+            remember(credentials, EncryptionInfo(self._options.encrypt))
+        for peer in self.peers.values():
+            peer.credentials = credentials
+        if self.listener is not None:
+            self.listener.set_keys(secrets)
+        for connection in self._connections_without(secrets):
+            connection.abort("the cluster's secret has changed")
+
+    def old_secret_users(self) -> list[str]:
+        """Return the other side's host for each connection that depends on an old secret."""
+        addresses = [one.address for one in self._connections_without(self._secrets[:1])]
+        return [one[0] if isinstance(one, tuple) else "an unknown host" for one in addresses]
+
+    def _connections_without(self, secrets: list[bytes]) -> list[Connection]:
+        keys = keys_by_id(secrets)
+        opened = [peer.connection for peer in self.peers.values() if peer.connection]
+        accepted = self.listener.connections if self.listener is not None else ()
+        return [one for one in (*opened, *accepted) if key_id(one.login.key) not in keys]
 
     # ---- hooks for subclasses
 
@@ -320,7 +353,9 @@ class Member:
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle an incoming request, by passing it to the handler for its message kind."""
-        if kind == VIEW:
+        if connection.role == READER and not only_reads(kind, fields):
+            connection.reply(call, Refused.KIND, to_fields(ONLY_READS))
+        elif kind == VIEW:
             reply = self._view_replies.reply(fields, self.view, self._gossip.digests)
             connection.reply(call, VIEWED, reply)
         elif kind in (NEWS, DIGESTS):
@@ -329,6 +364,9 @@ class Member:
             connection.reply(call, STATUSED, (json.dumps(self._status_for(fields)),))
         elif kind == WHERE:
             self._reply_where(connection, call, fields)
+        elif kind == REKEY and self.listener and connection in self.listener.connections:
+            proof = rekeying.answer(connection, fields, self.listener.valid_keys)
+            connection.reply(call, REKEYED, proof)
         else:
             self.on_message(connection, call, kind, fields)
 

@@ -63,6 +63,7 @@ class Connection(LendableConnection):
         self._clock = clock = clock or runtime.monotonic
         super().__init__(remote, options, clock())
         self.role = role
+        self.login = remote.login
         self.welcome = remote if isinstance(remote, Welcome) else None  # None on the server's side
         self.knows_tls = isinstance(remote, Welcome) or remote.knows_tls
         # Whether the other side accepts get replies that say, for each key separately, whether

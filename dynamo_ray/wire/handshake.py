@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from dynamo_ray.wire.errors import EncryptedError, RefusalCode, RefusedError
 from dynamo_ray.wire.frames import (
@@ -31,7 +31,7 @@ from dynamo_ray.wire.frames import (
     Message,
     pack,
 )
-from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id
+from dynamo_ray.wire.keys import CLIENT, PEER, READER, Credentials, key_id
 
 HELLO, CHALLENGE, PROOF, WELCOME, REFUSAL = 1, 2, 3, 4, 5
 VERSIONS = (2, 2)  # the oldest and the newest protocol version that this side supports
@@ -51,11 +51,20 @@ class Identity:
 
 
 @dataclass(frozen=True)
+class Login:
+    """The key that both sides of a connection have proved, and a value unique to the connection."""
+
+    key: bytes = field(default=b"", repr=False)
+    binding: bytes = b""
+
+
+@dataclass(frozen=True)
 class Welcome:
     identity: Identity
     remote_ms: int  # the other side's monotonic clock when it sent this
     version: int
     max_frame_bytes: int  # the longest payload that the other side accepts
+    login: Login = field(default=Login(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -68,6 +77,7 @@ class ClientInfo:
     max_frame_bytes: int
     knows_tls: bool = True
     supports_rows: bool = True
+    login: Login = field(default=Login(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +97,7 @@ class TlsState:
     """The TLS properties of an incoming connection, which the server needs to authenticate it."""
 
     channel: bytes = b""  # the TLS channel binding, which the MACs cover; empty in plaintext
-    admits: tuple[str, ...] = (PEER, CLIENT)  # the roles that may authenticate
+    admits: tuple[str, ...] = (PEER, CLIENT, READER)  # the roles that may authenticate
     # Set only if the connection is in plaintext although TLS is required: the encryption methods
     # that peers and clients, in that order, must reconnect with.
     wants: tuple[EncryptionInfo, EncryptionInfo] | None = None
@@ -177,7 +187,9 @@ class ConnectingHandshake:
             raise _other_cluster()
         identity = Identity(cluster_id, server_id, incarnation)
         max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
-        return Welcome(identity, remote_ms, self._challenge[2], max_frame_bytes)
+        return Welcome(
+            identity, remote_ms, self._challenge[2], max_frame_bytes, Login(key, self._proof[2])
+        )
 
 
 class AcceptingHandshake:
@@ -237,18 +249,14 @@ class AcceptingHandshake:
             raise _other_cluster()
         self._role, self._key = self._valid_keys.get(identifier, ("", b""))
         if not self._key:
-            reason = (
-                "the token or secret belongs to another cluster or is no longer valid; use this"
-                " cluster's current one"
-            )
-            raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
+            raise _unknown_key()
         if role != self._role:
             reason = f"the token or secret is not valid for the requested role {role[:16]!r}"
             raise RefusedError(RefusalCode.WRONG_ROLE, reason)
         if len(nonce) != NONCE_BYTES:
             raise _malformed(f"the handshake nonce has {len(nonce)} bytes; expected {NONCE_BYTES}")
         if self.secured.wants is not None:
-            wants = self.secured.wants[role == CLIENT]
+            wants = self.secured.wants[role != PEER]
             raise EncryptedError(_IS_ENCRYPTED, wants.how, wants.authority)
         if role not in self.secured.admits:
             reason = "members of this cluster need a certificate, but none was presented"
@@ -270,6 +278,8 @@ class AcceptingHandshake:
     def _on_proof(self, proof: Message, now_ms: int) -> Message:
         mac, remote_ms, max_frame_bytes = _fields(proof, bytes, int, int)
         assert self._hello is not None
+        if key_id(self._key) not in self._valid_keys:  # it was revoked after the HELLO
+            raise _unknown_key()
         channel = _channel_binding(self.secured.channel)
         expected = _mac(self._key, b"connecting", self._hello, self._challenge, proof[3:], *channel)
         if not hmac.compare_digest(mac, expected):
@@ -283,6 +293,7 @@ class AcceptingHandshake:
             max_frame_bytes,
             self._hello[8:9] == [1],
             self._hello[9:10] == [1],
+            Login(self._key, mac),
         )
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]
@@ -315,7 +326,7 @@ def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
 
 def _check_flat(message: Message) -> None:
     # A list could be nested too deeply to be re-encoded for the MAC.
-    if any(isinstance(field, list) for field in message):
+    if any(isinstance(one, list) for one in message):
         raise _malformed("a handshake message contains a list, but only scalar fields are allowed")
 
 
@@ -332,6 +343,14 @@ def _malformed(reason: str) -> RefusedError:
 
 def _impostor(reason: str) -> RefusedError:
     return RefusedError(RefusalCode.IMPOSTOR, reason)
+
+
+def _unknown_key() -> RefusedError:
+    return RefusedError(
+        RefusalCode.WRONG_TOKEN,
+        "the token or secret belongs to another cluster or is no longer valid; use this"
+        " cluster's current one",
+    )
 
 
 def _other_cluster() -> RefusedError:

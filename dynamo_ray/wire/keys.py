@@ -2,6 +2,7 @@
 
 Members use the peer key, which allows all messages. Clients use the client key, which allows only
 client requests and is handed out as a text token. Neither key reveals the secret or the other key.
+The reader key, in the read-only token, is derived from the client key and does not reveal it.
 
 Each key has a public id, which the connecting side sends to say which key it uses. This lets a
 server accept both the old and the new keys while the secret is being rotated.
@@ -20,9 +21,11 @@ from dynamo_ray.wire.errors import TokenError
 
 PEER = "peer"
 CLIENT = "client"
+READER = "reader"
 SECRET_BYTES = 32
 KEY_ID_BYTES = 8
-_TOKEN_PREFIX = "drc1."  # makes tokens recognisable to people and to secret scanners
+# The prefixes make tokens recognisable to people and to secret scanners.
+_TOKEN_PREFIX, _READER_PREFIX = "drc1.", "drr1."
 _TOKEN_CHECK_BYTES = 4  # distinguishes a mistyped token from another cluster's token
 
 
@@ -40,7 +43,11 @@ def peer_credentials(secret: bytes, cluster_id: bytes | None = None) -> Credenti
 
 
 def client_credentials(token: str, cluster_id: bytes | None = None) -> Credentials:
-    return Credentials(CLIENT, client_key(token), cluster_id)
+    return Credentials(READER if is_read_only(token) else CLIENT, client_key(token), cluster_id)
+
+
+def is_read_only(token: object) -> bool:
+    return isinstance(token, str) and token.lstrip().startswith(_READER_PREFIX)
 
 
 def peer_key(secret: bytes) -> bytes:
@@ -49,16 +56,35 @@ def peer_key(secret: bytes) -> bytes:
 
 def client_token(secret: bytes) -> str:
     """Return the token with which clients authenticate. Treat it like a password."""
-    key = _derive(_valid_secret(secret), b"client")
-    return _TOKEN_PREFIX + base64.urlsafe_b64encode(key + _checksum(key)).decode()
+    return _encode(_TOKEN_PREFIX, _derive(_valid_secret(secret), b"client"))
+
+
+def read_only_token(token: str) -> str:
+    """Return the read-only token that belongs to a client token."""
+    if is_read_only(token):
+        return token
+    return _encode(_READER_PREFIX, _derive(client_key(token), b"reader"))
+
+
+def token_id(token: str) -> bytes:
+    return key_id(client_key(token))
+
+
+def rotation_ids(secrets: Sequence[bytes]) -> list[bytes]:
+    """Return the public ids of the secrets' client tokens during a rotation, and otherwise []."""
+    return [token_id(client_token(one)) for one in secrets] if len(secrets) > 1 else []
+
+
+def _encode(prefix: str, key: bytes) -> str:
+    return prefix + base64.urlsafe_b64encode(key + _checksum(key)).decode()
 
 
 def client_key(token: str) -> bytes:
     """Return the key encoded in a client token. Raises TokenError if the token is malformed."""
-    if not token.startswith(_TOKEN_PREFIX):
+    if not token.startswith((_TOKEN_PREFIX, _READER_PREFIX)):
         raise TokenError(
-            f"the client token is invalid: it must start with {_TOKEN_PREFIX!r}; copy it again in"
-            " full"
+            f"the client token is invalid: it must start with {_TOKEN_PREFIX!r} or"
+            f" {_READER_PREFIX!r}; copy it again in full"
         )
     try:
         content = base64.b64decode(token[len(_TOKEN_PREFIX) :], altchars=b"-_", validate=True)
@@ -83,8 +109,10 @@ def tls_key(key: bytes) -> bytes:
 def keys_by_id(secrets: Sequence[bytes]) -> dict[bytes, tuple[str, bytes]]:
     valid_keys = {}
     for secret in secrets:
-        for role, key in ((PEER, peer_key(secret)), (CLIENT, client_key(client_token(secret)))):
-            valid_keys[key_id(key)] = (role, key)
+        token = client_token(secret)
+        clients = map(client_credentials, (token, read_only_token(token)))
+        for one in (peer_credentials(secret), *clients):
+            valid_keys[key_id(one.key)] = (one.role, one.key)
     return valid_keys
 
 

@@ -77,11 +77,14 @@ class Listener:
         self._last_warning = ""
         self._server: asyncio.Server | None = None
         self._handshakes = OrderedSet[asyncio.Task[None]]()
+        self.valid_keys: dict[bytes, tuple[str, bytes]] = {}
         self.set_keys(config.secrets)
 
     def set_keys(self, secrets: Sequence[bytes]) -> None:
-        self._valid_keys = keys_by_id(secrets)
-        self.lock.set_keys(key for _, key in self._valid_keys.values())
+        keys = keys_by_id(secrets)
+        self.valid_keys.clear()  # in place, because the handshakes under way share it
+        self.valid_keys.update(keys)
+        self.lock.set_keys(key for _, key in keys.values())
 
     async def open(self, host: str, port: int) -> None:
         self.lock.check_address(host)
@@ -192,7 +195,7 @@ class Listener:
     def handshake(self) -> AcceptingHandshake:
         nonce = runtime.random_bytes(NONCE_BYTES)
         return AcceptingHandshake(
-            self.identity, self._valid_keys, nonce, max_frame_bytes=self.options.max_frame_bytes
+            self.identity, self.valid_keys, nonce, max_frame_bytes=self.options.max_frame_bytes
         )
 
     def build(self, remote: Welcome | ClientInfo) -> Connection:

@@ -14,6 +14,7 @@ from random import Random
 from typing import Any
 
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.wire import rekeying
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.errors import (
@@ -64,7 +65,7 @@ class Peer(Channel):
     ) -> None:
         """Create an unconnected Peer. If `server_id` is given, only that member is accepted."""
         self.address = address
-        self.credentials = credentials  # may be replaced; used from the next attempt on
+        self.credentials = credentials  # may be replaced; an open connection then follows
         self.connection: Connection | None = None
         self.problem: WireError | None = None  # why the last attempt failed
         self._hooks = hooks
@@ -247,6 +248,8 @@ class Peer(Channel):
         connection = self.connection
         if connection is None:
             return
+        if connection.login.key != self.credentials.key:
+            rekeying.request(connection, self.credentials.key)
         can_skip = self._can_skip_ping(connection)
         due_s = until_next_tick(self._interval_s * (PASSIVE_INTERVALS if can_skip else 1))
         self._timer = self._loop.call_later(due_s, self._heartbeat)

@@ -12,6 +12,7 @@ from dynamo_ray.wire.errors import TokenError
 from dynamo_ray.wire.keys import (
     CLIENT,
     PEER,
+    READER,
     client_credentials,
     client_key,
     client_token,
@@ -88,9 +89,9 @@ def test_secret_of_wrong_length_is_refused(length: int) -> None:
         client_token(b"x" * length)
 
 
-def test_each_cluster_secret_yields_one_authentication_key_for_peers_and_one_for_clients() -> None:
+def test_each_cluster_secret_yields_one_authentication_key_for_each_role() -> None:
     valid_keys = keys_by_id([b"a" * 32, b"b" * 32])
-    assert sorted(role for role, _ in valid_keys.values()) == [CLIENT, CLIENT, PEER, PEER]
+    assert sorted(role for role, _ in valid_keys.values()) == sorted([CLIENT, PEER, READER] * 2)
     assert valid_keys[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))
 
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from dynamo_ray.client.arguments import Key, types_of
 from dynamo_ray.core.coordination.minted_keys import READ_ONLY_TEXT
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
+from dynamo_ray.core.messages.read_only import ONLY_READS
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.errors import (
     AnswerTooLongError,
@@ -19,6 +20,7 @@ from dynamo_ray.errors import (
     KeyTooLargeError,
     OperationTimeoutError,
     OverloadedError,
+    ReadOnlyTokenError,
     TooManySiblingsError,
     UnavailableError,
     ValueTooLargeError,
@@ -29,6 +31,7 @@ RETRY_AFTER_S = 0.1
 # Codes that any request can be refused with. All other codes become a BadRequestError.
 _OF_ANY_REQUEST = frozenset(
     {Code.OVERLOADED, Code.UNKNOWN, Code.EXPIRED, Code.TOO_LONG, Code.UNAVAILABLE, Code.NOT_READY}
+    | {Code.FORBIDDEN}
 )
 # Advice for writes that are not idempotent.
 MAYBE_APPLIED = (
@@ -57,6 +60,8 @@ def error_of_key(
         return OperationTimeoutError(required, received, False, failure.text)
     if code == Code.INVALID_CONTEXT:
         return InvalidContextError()
+    if code == Code.FORBIDDEN:
+        return ReadOnlyTokenError(failure.text or ONLY_READS.text)
     if code == Code.KEY_SIZE:
         return KeyTooLargeError(required, received)
     if code == Code.VALUE_SIZE:

@@ -25,7 +25,8 @@ from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process import forks, runtime
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.errors import RefusalCode
+from dynamo_ray.wire.keys import Credentials, key_id
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.send_queue import CLOSED_HERE
@@ -39,11 +40,17 @@ AVOID_S = 0.2
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
 NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
+REFUSED = (
+    "the cluster no longer accepts this client's token; if its secret has changed, connect again"
+    " with the token that `dynamo-ray token` prints"
+)
 # The most permissive limits, used until the config is known. The cluster still checks sizes.
 LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
 Address = tuple[str, int]
 Find = Callable[[], Awaitable[Sequence[Address]]]
+# Looks up the token with the given id, or with b"" any token that may be newer.
+Renew = Callable[[bytes], Awaitable[Credentials | None]]
 
 _log = logging.getLogger("dynamo_ray.client")
 
@@ -76,7 +83,11 @@ class Session:
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
         self._seeds = list(seeds)
-        self._credentials = credentials
+        self._credentials = self._first_credentials = credentials
+        self.renew: Renew | None = None  # None if the user supplied the token
+        self._renewing: asyncio.Task[None] | None = None
+        self._wanted_id = b""  # of the token to use while the secret changes
+        self._is_refused = False
         self.options = options or Options(interval_s=1.0)
         self._is_remote = not channels
         self._follows = self._is_remote or opens is not None
@@ -105,11 +116,27 @@ class Session:
         Clients whose sessions have equal identifiers can share one session.
         """
         transports = frozenset(type(channel) for channel in self.channels.values())
-        return self._cluster_id, self._credentials, transports
+        return self._cluster_id, self._first_credentials, transports
+
+    @property
+    def cluster_id(self) -> str:
+        return self._cluster_id or ""
+
+    @property
+    def has_new_token(self) -> bool:
+        """Whether the session has followed a change of the secret since it was opened."""
+        return self._credentials != self._first_credentials
+
+    @property
+    def wanted_token_id(self) -> bytes:
+        """The id of the client token that replaces this session's, or b"" if there is none."""
+        is_old = self._credentials and self._wanted_id != key_id(self._credentials.key)
+        return self._wanted_id if is_old and self._is_remote else b""
 
     def adopt(self, other: Session) -> None:
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
+        self.renew = self.renew or other.renew
 
     async def open(self, timeout_s: float, members_only: bool = False) -> None:
         """Learn the membership, then connect to a coordinator unless `members_only`.
@@ -155,10 +182,9 @@ class Session:
 
     def close(self) -> None:
         """Close all connections. Requests in flight end with an unknown outcome."""
-        if self._refreshing is not None:
-            self._refreshing.cancel()
-        if self._finding is not None:
-            self._finding.cancel()
+        for task in (self._refreshing, self._finding, self._renewing):
+            if task is not None:
+                task.cancel()
         self._seed_peers.close()
         if self._second_peer is not None:
             self._second_peer.close()
@@ -247,6 +273,34 @@ class Session:
                 self._try_nodes()
                 await self._ask_for_view(self._seed_peers.peers)
             self.channels.update()
+            self._check_token()
+
+    def _peers(self) -> list[Peer]:
+        channels = *self.channels.values(), *self._seed_peers.peers, self._second_peer
+        return [one for one in channels if isinstance(one, Peer)]
+
+    def _check_token(self) -> None:
+        """Look for a new token if the members announce one, or refuse the present one."""
+        codes = (getattr(peer.problem, "code", None) for peer in self._peers())
+        is_refused = not self.is_connected and RefusalCode.WRONG_TOKEN in codes
+        if self.renew is None:
+            if is_refused and not self._is_refused:
+                _log.warning(REFUSED)
+        elif (is_refused or self.wanted_token_id) and self._renewing is None:
+            work = self._renew_token(self.renew, b"" if is_refused else self.wanted_token_id)
+            self._renewing = asyncio.get_running_loop().create_task(work)
+        self._is_refused = is_refused
+
+    async def _renew_token(self, renew: Renew, wanted_id: bytes) -> None:
+        try:
+            if credentials := await renew(wanted_id):
+                self._credentials = credentials
+                for peer in self._peers():
+                    peer.credentials = credentials
+        except Exception as error:
+            _log.debug("failed to look up the cluster's new token: %s", error)
+        await asyncio.sleep(FIND_S)
+        self._renewing = None
 
     def _try_nodes(self) -> None:
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
@@ -326,6 +380,7 @@ class Session:
         except (ValueError, TypeError, IndexError):
             return
         self._digest = fields[2] if len(fields) > 2 else self._digest
+        self._wanted_id = fields[3][0] if len(fields) > 3 else b""
         self.channels.follow(self.view)
 
     def _learn_config(self, text: str) -> None:

@@ -57,8 +57,8 @@ PAUSE_S = 0.05
 MAX_OVERLOADED = 2
 # Refusals after which another coordinator may still accept the request.
 NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
-# Refusals that hold for earlier attempts too. What is a bad request depends on the release.
-REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST}
+# Refusals that hold for earlier attempts too. What is bad or forbidden depends on the release.
+REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST, Code.FORBIDDEN}
 
 C = TypeVar("C")  # what identifies a coordinator
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 #   REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 #   BOOKMARKS [report]          check disks (disk_check.py)       BOOKMARKED [report]
 #   MISSED [node, partitions]   report copies that a node missed  NOTED []
+#   REKEY [key id, proof]       move a connection to a new key    REKEYED [proof?]
 #
 # A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
 # `complete` is False if the node may lack writes or votes that it acknowledged.
@@ -37,3 +38,4 @@ DIGESTS, KNOWN = 46, 47
 LIST = 48
 BOOKMARKS, BOOKMARKED = 56, 57
 MISSED, NOTED = 104, 105
+REKEY, REKEYED = 106, 107

@@ -40,7 +40,9 @@ class Code(IntEnum):
 
 # Refusals that depend on the request alone, so earlier attempts were refused, too. After any other
 # refusal, an earlier attempt may still have been applied.
-ALWAYS_REFUSED = frozenset({Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE, Code.BAD_REQUEST})
+ALWAYS_REFUSED = frozenset(
+    {Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE, Code.BAD_REQUEST, Code.FORBIDDEN}
+)
 # Refusals because of load. Nothing was applied, and a retry may succeed a moment later.
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 # All refusals for which that holds. After OTHER_EPOCH, the sender first needs a newer view.

@@ -30,8 +30,12 @@ class ContextKeys:
     """
 
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes]) -> None:
+        self._cluster_id = cluster_id
+        self.set_secrets(secrets)
+
+    def set_secrets(self, secrets: Sequence[bytes]) -> None:
         self._keys = [
-            blake2b(b"context" + cluster_id, key=secret[:64], digest_size=32).digest()
+            blake2b(b"context" + self._cluster_id, key=secret[:64], digest_size=32).digest()
             for secret in secrets
         ]
         self._ids = [blake2b(key, digest_size=1).digest()[0] for key in self._keys]

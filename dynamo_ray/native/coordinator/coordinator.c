@@ -108,6 +108,21 @@ static PyObject *coord_stats(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
                          stats_tuple(&coord->stats[2]), stats_tuple(&coord->stats[3]));
 }
 
+/* sign_with(mac_key, token_prefix): change the key of contexts. */
+static PyObject *coord_sign_with(Coordinator *coord, PyObject *args) {
+    const char *key, *head;
+    Py_ssize_t key_size, head_size;
+    if (!PyArg_ParseTuple(args, "y#y#", &key, &key_size, &head, &head_size)) return NULL;
+    if (key_size < 1 || key_size > 64 || head_size != sizeof coord->token_prefix) {
+        PyErr_SetString(PyExc_ValueError,
+                        "sign_with needs a MAC key of 1 to 64 bytes and a 2-byte token prefix");
+        return NULL;
+    }
+    mac_init(&coord->mac_key, (const uint8_t *)key, (size_t)key_size);
+    memcpy(coord->token_prefix, head, sizeof coord->token_prefix);
+    Py_RETURN_NONE;
+}
+
 static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     const char *key, *head;
     Py_ssize_t key_size, head_size;
@@ -193,6 +208,7 @@ static void coord_dealloc(Coordinator *coord) {
 static PyMethodDef coord_methods[] = {
     {"set_routes", (PyCFunction)coord_set_routes, METH_VARARGS, "Set the route of each partition."},
     {"connect", (PyCFunction)coord_connect, METH_VARARGS, "Set a node's connection and time-outs."},
+    {"sign_with", (PyCFunction)coord_sign_with, METH_VARARGS, "Set the key of contexts."},
     {"begin", (PyCFunction)(void (*)(void))coord_begin, METH_FASTCALL,
      "Set the current time, which is used until the next call."},
     {"submit", (PyCFunction)coord_submit, METH_VARARGS,

@@ -4,14 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.admin.status import Status, status
-from dynamo_ray.cluster.connecting import (
-    ConnectArguments,
-    connect_args,
-    credentials_of,
-    open_with_token,
-    run_in_thread,
-)
+from dynamo_ray.cluster.by_address import status_and_token
+from dynamo_ray.cluster.connecting import connect_args
 
 
 def redis_url(
@@ -28,17 +22,3 @@ def redis_url(
     arguments = connect_args(name, address, token, None, "server", "wire", {})
     known, password = status_and_token(arguments)
     return known.redis.url_with(password)
-
-
-def status_and_token(arguments: ConnectArguments) -> tuple[Status, str]:
-    """Connect to a cluster with `arguments`, and return its status and its client token."""
-
-    async def query() -> tuple[Status, str]:
-        client, token = await open_with_token(arguments)
-        try:
-            return await status(client.session, credentials_of(token)), token
-        finally:
-            await client.close(0)
-
-    found: tuple[Status, str] = run_in_thread(query())
-    return found

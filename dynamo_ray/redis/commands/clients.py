@@ -11,6 +11,7 @@ from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import OK, Reply, Status, Text, text_of
 from dynamo_ray.redis.session import Session
+from dynamo_ray.wire.keys import is_read_only
 
 PONG = Status(b"PONG")
 WRONG_PASSWORD = (
@@ -30,7 +31,8 @@ def auth(session: Session, words: Words) -> Reply:
 def _log_in(session: Session, user: bytes, password: bytes) -> None:
     if user != b"default" or not session.server.is_password(password):
         raise CommandError(WRONG_PASSWORD)
-    session.is_authenticated = True
+    session.is_authenticated, session.password = True, password
+    session.may_write = not is_read_only(password.decode())
 
 
 def hello(session: Session, words: Words) -> Reply:

@@ -6,6 +6,7 @@ from dynamo_ray.redis.logic.cell import CommandError, Refusal
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import text_of
 
+READ_ONLY = "NOPERM the token is read-only; to write, use the client token as the password"
 ONE_DATABASE = (
     "ERR DB index is out of range, because dynamo_ray has only database 0; use that, with a key"
     " prefix for each program"

@@ -9,7 +9,7 @@ from dynamo_ray.add_ons import SCRIPTS_PREFIX, SHA1_DIGITS
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.commands.plans import Plan
-from dynamo_ray.redis.commands.refusals import unsupported
+from dynamo_ray.redis.commands.refusals import READ_ONLY, unsupported
 from dynamo_ray.redis.commands.script_cache import SHARED_S
 from dynamo_ray.redis.commands.strings import get
 from dynamo_ray.redis.logic.budget import OverBudget
@@ -39,7 +39,7 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         reason = "keys cannot change together; keep the data in one value"
         raise unsupported("A script with several keys", reason)
 
-    budget, may_write = session.budget, may_write and found.may_write
+    budget, may_write = session.budget, may_write and found.may_write and session.may_write
     allowed = Script(found.body, may_write)
 
     def run(cell: Cell | None, _: Words = ()) -> Reply:
@@ -74,6 +74,8 @@ def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[No
 
 async def _load(session: Session, source: bytes) -> bytes:
     digest = session.server.scripts.load(source, session.budget)
+    if not session.may_write:
+        return digest
 
     def share(cell: Cell, _: Words) -> None:
         cell.put_own(source, cell.now_ms + 1000 * SHARED_S)
@@ -100,6 +102,8 @@ def script(session: Session, words: Words) -> Reply:
         case [b"EXISTS", _, *_]:
             return [int(cache.find(digest) is not None) for digest in words[2:]]
         case [b"FLUSH", *mode] if b"".join(mode).upper() in (b"", b"SYNC", b"ASYNC"):
+            if not session.may_write:
+                raise CommandError(READ_ONLY)
             cache.clear()
             return OK
         case [b"KILL"]:

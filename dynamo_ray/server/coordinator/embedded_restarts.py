@@ -5,7 +5,8 @@ When no node is reachable, the client therefore looks up the cluster by name and
 coordinator. The new coordinator takes over if it reaches a node and the old one still cannot.
 The old one then gets time to finish its requests.
 
-The coordinator is also recreated once all connected nodes report new cluster settings.
+The coordinator is also recreated once all connected nodes report new cluster settings. It
+follows a change of the secret in place.
 """
 
 from __future__ import annotations
@@ -20,19 +21,27 @@ from typing import Any
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.levels import agree_on_other_config
 from dynamo_ray.core.messages.kinds import VIEW
+from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.wire.keys import rotation_ids
 from dynamo_ray.wire.options import ignore
 
 POLL_S = 1.0
 DRAIN_S = 5.0
+SECRETS_S = 4.0  # how often a node is asked whether the secret is changing
 _log = logging.getLogger("dynamo_ray.client")
 
 ChannelFactory = Callable[[], Awaitable[EmbeddedChannel | None]]
+FindSecrets = Callable[[], Awaitable[list[bytes]]]
 
 
 class EmbeddedCoordinator(EmbeddedChannel):
-    def __init__(self, first: EmbeddedChannel, anew: ChannelFactory) -> None:
+    def __init__(
+        self, first: EmbeddedChannel, anew: ChannelFactory, find_secrets: FindSecrets | None = None
+    ) -> None:
+        self._find_secrets, self._secrets_at = find_secrets, 0.0
+        self._digest, self._token_ids = b"", rotation_ids(first._server.secrets)
         self._last = 0
         self._use(first)
         self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
@@ -67,6 +76,29 @@ class EmbeddedCoordinator(EmbeddedChannel):
                 await self._adopt(config)
             else:
                 self._ask_for_new_config()
+                await self._follow_secrets()
+
+    async def _follow_secrets(self) -> None:
+        server, wanted = self._server, self._token_ids
+        if runtime.monotonic() >= self._secrets_at:
+            self._secrets_at = runtime.monotonic() + SECRETS_S
+            peer = runtime.rng().choice([one for one in server.peers.values() if one.connected])
+            peer.call(VIEW, (self._digest,), self._on_token_ids, ignore, SECRETS_S)
+        own = rotation_ids(server.secrets)
+        if wanted == own:
+            return
+        if wanted and {*wanted} <= {*own}:
+            server.set_secrets([server.secrets[own.index(one)] for one in wanted])
+        elif self._find_secrets is not None:
+            try:
+                if secrets := await self._find_secrets():
+                    server.set_secrets(secrets)
+            except Exception as error:
+                _log.debug("the cluster's new secret could not be looked up: %s", error)
+
+    def _on_token_ids(self, kind: int, fields: list[Any]) -> None:
+        if len(fields) > 2:  # the reply is empty if nothing has changed
+            self._digest, self._token_ids = fields[2], fields[3] if len(fields) > 3 else []
 
     def _ask_for_new_config(self) -> None:
         server = self._server
@@ -82,7 +114,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
     async def _adopt(self, config: ClusterConfig) -> None:
         old, self._looking = self._server, True
         try:
-            found = await embedded_channel(config, old._secrets, old.view)
+            found = await embedded_channel(config, old.secrets, old.view)
         finally:
             self._looking = False
         if self._closed or not _reaches_a_node(found._server):

@@ -123,6 +123,9 @@ class CoordinatorFastPath:
         """The number of keys deleted on the fast path. `stats()` counts them among the puts."""
         return self._compiled.deletes
 
+    def sign_with(self, mac_key: bytes, token_prefix: bytes) -> None:
+        self._compiled.sign_with(mac_key, token_prefix)
+
     def stats(self) -> tuple[Any, ...]:
         """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
 

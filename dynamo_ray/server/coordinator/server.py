@@ -57,6 +57,7 @@ from dynamo_ray.server.member import reply_to, wall_ms
 from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
+from dynamo_ray.wire.keys import READER
 
 # Grace period at shutdown, in which clients learn of it and switch to another coordinator.
 GRACE_S = 0.3
@@ -98,7 +99,23 @@ class CoordinatorServer(SlowPath):
         self.submit(kind, fields, self.to(connection, call), client)
 
     def on_open(self, connection: Connection) -> None:
-        connection.interceptor = self.interceptor_for(connection)
+        # The C code knows no roles, so a reader's requests reach it only after `handle`'s check.
+        if connection.role != READER:
+            connection.interceptor = self.interceptor_for(connection)
+
+    def set_secrets(self, secrets: list[bytes]) -> None:
+        self._reset_fast_path()  # first, because a fallback verifies a request's contexts again
+        contexts = self.coordinator.routing.contexts
+        contexts.set_secrets(secrets)
+        if self._fast_path is not None:
+            self._fast_path.sign_with(*contexts.signing_params)
+        super().set_secrets(secrets)
+        for service in self.add_ons:
+            service.set_secrets(secrets)
+
+    def old_secret_users(self) -> list[str]:
+        others = [host for service in self.add_ons for host in service.old_secret_users()]
+        return super().old_secret_users() + others
 
     def interceptor_for(self, connection: Any) -> ClientFrames | None:
         return None if self._fast_path is None else self._fast_path.interceptor_for(connection)

@@ -38,6 +38,13 @@ class Service:
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
         """Poll Ray for changes to this service's settings. Runs outside the event loop's thread."""
 
+    def set_secrets(self, secrets: list[bytes]) -> None:
+        """Accept the tokens of `secrets`, and disconnect the clients that used any other."""
+
+    def old_secret_users(self) -> list[str]:
+        """Return the host of each client that logged in with a token of an old secret."""
+        return []
+
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
         """Turn this service's features on or off, according to whether all nodes support them."""
 

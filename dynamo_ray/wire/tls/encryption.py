@@ -21,7 +21,7 @@ from dynamo_ray.wire.errors import (
     UnreachableError,
 )
 from dynamo_ray.wire.handshake import PLAINTEXT, EncryptionInfo, TlsState
-from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id, tls_key
+from dynamo_ray.wire.keys import CLIENT, PEER, READER, Credentials, key_id, tls_key
 from dynamo_ray.wire.tls.certificates import (
     EXPIRED,
     NOT_YET_VALID,
@@ -52,7 +52,7 @@ _known: dict[bytes, EncryptionInfo] = {}
 
 
 def known_encryption(credentials: Credentials) -> EncryptionInfo | None:
-    if credentials.role == CLIENT and (path := os.environ.get(AUTHORITY)):
+    if credentials.role != PEER and (path := os.environ.get(AUTHORITY)):
         return EncryptionInfo(path, is_fixed=True)
     return _known.get(credentials.key)
 
@@ -149,7 +149,7 @@ class ServerTls:
         if self._certificates is None:
             return TlsState(channel)
         certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        return TlsState(channel, (CLIENT,) if certificate is None else (PEER, CLIENT))
+        return TlsState(channel, (CLIENT, READER)) if certificate is None else TlsState(channel)
 
     def check_address(self, host: str) -> None:
         if self._certificates is not None:

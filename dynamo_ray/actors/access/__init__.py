@@ -1,0 +1,1 @@
+"""The Ray side of a change of the cluster's secret."""

@@ -1,0 +1,1 @@
+"""Access to a running cluster: the change of its secret."""

@@ -1,0 +1,134 @@
+"""Changes the secret of a running cluster without restarts (core/secret_rotation.py)."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from dataclasses import replace
+from secrets import token_bytes
+from typing import Any
+
+from dynamo_ray import actors
+from dynamo_ray.actors.access import current_secrets
+from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.directory import folders_of, keep_secrets, save_anywhere
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.secret_rotation import is_announced, steps_to_new
+from dynamo_ray.errors import (
+    BadRequestError,
+    ClusterNotFoundError,
+    DataDirectoryError,
+)
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, save_profile
+from dynamo_ray.wire.keys import SECRET_BYTES, client_token, token_id
+
+MEMBERS_S = 30.0
+_log = logging.getLogger("dynamo_ray.upgrade")
+
+
+def rotate(config: ClusterConfig) -> str:
+    """Make all members use a new secret and still accept the old one. Return the new token."""
+    with actors.rolling_restart.upgrade_lock(config.name):
+        current, *steps = steps_to_new(_current(config), token_bytes(SECRET_BYTES))
+        _wait_for_members(config, current)
+        if not steps:
+            _log.info("the secret has been changed already, but the old one is not yet revoked")
+        for secrets in steps:
+            if is_announced(current):
+                _log.info("all members accept the new secret")
+                time.sleep(upgrading.DETECT_S)  # until the coordinators inside clients do too
+            _hand_out(config, secrets)
+            current = secrets
+        return _save_token(config, current[0])
+
+
+def revoke(config: ClusterConfig, force: bool, wait_s: float) -> str:
+    """Make all members refuse every secret but the newest. Return the valid token."""
+    with actors.rolling_restart.upgrade_lock(config.name):
+        secrets = _current(config)
+        if is_announced(secrets):
+            raise BadRequestError(
+                "the change of the secret was interrupted; run `dynamo-ray secret rotate` again"
+            )
+        _wait_for_members(config, secrets)
+        token = _save_token(config, secrets[0])
+        if len(secrets) == 1:
+            _log.warning("there is no old secret; `dynamo-ray secret rotate` replaces this one")
+            return token
+        if not force:
+            _wait_for_clients(config, secrets, wait_s)
+        time.sleep(upgrading.DETECT_S)  # for puts whose contexts were signed a moment ago
+        _hand_out(config, secrets[:1])
+        return token
+
+
+def keep_token(name: str, cluster_id: bytes, token: str) -> None:
+    """Update this machine's profile of the cluster, if it has one."""
+    profile = load_profile(name)
+    if profile is not None and profile.cluster_id == cluster_id.hex() and profile.token != token:
+        save_profile(replace(profile, token=token))
+
+
+def _save_token(config: ClusterConfig, secret: bytes) -> str:
+    token = client_token(secret)
+    keep_token(config.name, config.cluster_id, token)
+    actors.placement.do_on_each(keep_token, config.name, config.cluster_id, token)
+    return token
+
+
+def _current(config: ClusterConfig) -> list[bytes]:
+    place = actors.fleet.locate(config.name)
+    if place.config.cluster_id != config.cluster_id:
+        raise ClusterNotFoundError(
+            f"the name {config.name!r} now belongs to another cluster; attach to it again"
+        )
+    return current_secrets.read(config.cluster_id) or place.secrets
+
+
+def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
+    # The file comes first, so that a stop neither loses a new token nor revives an old one.
+    folders = folders_of(config.name, actors.fleet.survey(config.name)[1])
+    if why := save_anywhere(folders, keep_secrets, config.cluster_id, secrets):
+        raise DataDirectoryError(
+            f"the change of the secret stopped because {CONFIG_FILE} could not be saved ({why});"
+            " repeat the command on the machine where the cluster was started"
+        )
+    current_secrets.write(config.cluster_id, secrets)
+    _wait_for_members(config, secrets)
+
+
+def _wait_for_members(config: ClusterConfig, secrets: list[bytes]) -> list[dict[str, Any]]:
+    """Wait until all members have `secrets`, and return their reports."""
+    from dynamo_ray.actors.access import secret_reports
+
+    ids, deadline = [token_id(client_token(one)) for one in secrets], time.monotonic() + MEMBERS_S
+    while True:
+        reports = secret_reports.collect(config.name)
+        if old := [name for name, one in reports.items() if one.get("is_too_old")]:
+            raise BadRequestError(
+                f"the release of {', '.join(old)} cannot change the secret while it runs; run"
+                " `dynamo-ray upgrade` first"
+            )
+        if not (late := [name for name, one in reports.items() if one.get("token_ids") != ids]):
+            return [*reports.values()]
+        if time.monotonic() > deadline:
+            raise TimeoutError(
+                f"the change of the secret stopped because {', '.join(late)} did not confirm it;"
+                " when all members are up or replaced, run the same command again to continue"
+            )
+        time.sleep(upgrading.POLL_S)
+
+
+def _wait_for_clients(config: ClusterConfig, secrets: list[bytes], wait_s: float) -> None:
+    deadline = time.monotonic() + wait_s
+    while users := Counter(
+        host for report in _wait_for_members(config, secrets) for host in report["old_users"]
+    ):
+        if time.monotonic() >= deadline:
+            hosts = ", ".join(f"{count} from {host}" for host, count in sorted(users.items()))
+            raise TimeoutError(
+                f"connections still use an old token ({hosts}); give those programs the new"
+                " token, or cut them off with --force (force=True)"
+            )
+        time.sleep(upgrading.POLL_S)
