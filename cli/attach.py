@@ -45,9 +45,12 @@ def _ray_address(profile: Profile | None) -> str | None:
 
 def connect_ray(profile: Profile | None) -> str | None:
     from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import in_ray
 
     if profile and "token_path" in profile.ray:
         running.use(profile.ray)
+    elif profile and not existing_ray():
+        profile = in_ray.with_current_head(profile)
     return _ray_address(profile)
 
 

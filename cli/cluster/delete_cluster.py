@@ -25,7 +25,7 @@ def delete_cluster(
     """Permanently delete a stopped cluster and all its data. Backups are kept."""
     from dynamo_ray.cluster import deleting
 
-    stopped = deleting.find_stopped(name, data_dir)
+    stopped = deleting.find_stopped(name, data_dir, ray_address)
     where = f" on {', '.join(stopped.machines)} and any added machines" if stopped.machines else ""
     size = render.size(size_of(stopped.folder))
     if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):

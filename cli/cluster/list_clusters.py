@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.errors import BadRequestError, DynamoError
-from dynamo_ray.profiles.files import load_profile
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.profiles.files import Profile, load_profile
 from dynamo_ray.profiles.locks import is_held, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, mount_missing
 
@@ -43,7 +43,8 @@ async def _row(name: str, changing: str | None) -> dict[str, Any]:
     profile = None
     with suppress(BadRequestError):  # commands that need the profile report what is wrong with it
         profile = load_profile(name)
-    is_up = profile is not None and await _is_reachable(profile.addresses, profile.token)
+    current = await _answering(profile) if profile else None
+    is_up, profile = current is not None, current or profile
     folder = Path(profile.data_dir) if is_up and profile and profile.data_dir else data_dir_of(name)
     state = changing or (RUNNING if is_up else STOPPED if is_kept(name) else SILENT)
     if state == STOPPED:  # its nodes may be running without a profile, so check the directory lock
@@ -70,15 +71,14 @@ def _next_command(state: str, is_unfinished: bool) -> str:
     return "stop" if state == SILENT and is_unfinished else "status -c"
 
 
-async def _is_reachable(addresses: list[str], token: str) -> bool:
-    from dynamo_ray.cluster.connecting import ConnectArguments, admin_session
+async def _answering(profile: Profile) -> Profile | None:
+    """Return the profile with addresses at which the cluster answers, or None."""
+    from dynamo_ray.cluster.finding import in_ray
 
-    defaults = (("timeout_s", ANSWER_S),)
-    arguments = ConnectArguments(address=",".join(addresses), token=token, defaults=defaults)
-    with suppress(DynamoError):
-        async with admin_session(arguments):
-            return True
-    return False
+    if await in_ray.answers(profile, ANSWER_S):
+        return profile
+    found, _ = await asyncio.to_thread(in_ray.search, profile)
+    return found if found and await in_ray.answers(found, ANSWER_S) else None
 
 
 def size_of(folder: Path) -> int:

@@ -89,8 +89,9 @@ def _start(
     from dynamo_ray.cluster.add_ons import PORTS
 
     old, arguments = load_profile(name), flags.arguments()
-    if old and _is_up(old):
-        if _adjust_running(name, old, arguments, site, exist_ok, change):
+    running, site = _find_running(old, site) if old else (None, site)
+    if running:
+        if _adjust_running(name, running, arguments, site, exist_ok, change):
             _report_started(name, as_json)
         return None
     folder = site.data_dir or data_dir_to_start(name)
@@ -99,7 +100,10 @@ def _start(
     if ray_address:
         from dynamo_ray.cluster import launch
 
-        render.log(_plan(name, launch.planned(arguments, folder, ray_address), folder))
+        if launch.is_only_on_disks(name, arguments, folder, ray_address):
+            render.log(f"cluster {name}: its data and settings are in {folder} on Ray's machines")
+        else:
+            render.log(_plan(name, launch.planned(arguments, folder, ray_address), folder))
     else:
         render.log(_plan(name, arguments, folder))
         preparing.check_not_running(folder, name)
@@ -128,6 +132,7 @@ def _start(
                 ray_address=address,
                 node_memory=arguments.node_memory,
                 nodes_per_machine=cast(Any, arguments.nodes_per_machine),
+                ports=arguments.ports,
                 encrypt=arguments.encrypt,
                 redis_port=arguments.redis_port,
                 follow_machines=arguments.follow_machines,
@@ -139,6 +144,10 @@ def _start(
 
     if ray_address:
         begin(ray_address)
+        if exist_ok and load_profile(name) in (None, old):  # it ran already, unknown to this disk
+            from dynamo_ray.cluster import launch
+
+            launch.save_profile(name)
     else:
         with signals_interrupt():
             _start_with_ray(name, folder, begin, old or load_stopped(name))
@@ -167,12 +176,18 @@ def _adjust_running(
             f"stop it first with `dynamo-ray stop {name}`",
         )
     _check_same_place(old, site)
-    if old.data_dir:
+    if old.can_move and not (old.data_dir and cluster_in(old.data_dir)):
+        # CLUSTER.json is lost or on another machine, so the members are asked.
+        from dynamo_ray.cluster.lifecycle import check_running
+
+        check_running(attached_to(name, old), arguments.plain())
+    elif old.data_dir:
         # Called only to reject options that conflict with the cluster's settings.
         _plan(name, arguments, Path(old.data_dir))
         there = read_stored(Path(old.data_dir))
         if there is not None:
             arguments.plain().check(there.config)
+            arguments.plain().check_running_ports(name, there.ports)
         kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
         arguments.check_running(name, *kept)
     if arguments.changes_following:
@@ -192,10 +207,23 @@ def _adjust_running(
     return not port or redis_port.set_port(attached_to(name, old), port, change) is not None
 
 
-def _is_up(profile: Profile) -> bool:
+def _find_running(old: Profile, site: SiteOptions) -> tuple[Profile | None, SiteOptions]:
+    """Return the current profile if its cluster runs, and `site` with the Ray address to use."""
+    from dynamo_ray.cluster.finding import in_ray
     from dynamo_ray.cluster.running import has_exited, has_ray
 
-    return has_ray(profile) if profile.ray.get("started_here") else not has_exited(profile)
+    if old.ray.get("started_here"):
+        return old if has_ray(old) else None, site
+    found, ray_address = in_ray.search(old, site.ray_address)
+    if found:  # `auto` or a host name may stand for the saved address
+        return found, replace(site, ray_address=None) if ray_address == site.ray_address else site
+    if has_exited(old):
+        return None, site
+    if not old.can_move or in_ray.has_members(old):
+        return old, site
+    # Its data may be on other machines, which a new local Ray would not have.
+    ray_address = site.ray_address or existing_ray() or ray_address or old.ray_address
+    return None, replace(site, ray_address=ray_address)
 
 
 def _check_same_place(old: Profile, site: SiteOptions) -> None:

@@ -65,6 +65,12 @@ class StartOptions:
         show_default="off",
         empty=True,
     )
+    ports: str | None = option(
+        "Let members listen only on these ports, for a firewall. Later starts keep the setting.",
+        metavar="FIRST-LAST|off",
+        show_default="any free port",
+        empty=True,
+    )
     redis_port: str | None = option(
         "Serve Redis clients on this port, usually 6379. Later starts keep the setting. "
         "Also works for a cluster that is already running.",
@@ -114,6 +120,7 @@ class StartOptions:
             per_machine,
             self.encrypt or "",
             port_from(self.redis_port) if self.redis_port else None,
+            ports=self.ports or "",
             spread=self.spread,
             follow_machines=_following_from(self.follow_machines),
             max_machines=self.max_machines,
@@ -150,7 +157,7 @@ class SiteOptions:
     host: str | None = option(
         "The address that members listen on and clients connect to.",
         metavar="HOST",
-        show_default="127.0.0.1, or each machine's own address",
+        show_default="127.0.0.1 in a local Ray, or else each machine's own address",
         empty=True,
     )
     ray_address: str | None = option(

@@ -81,6 +81,7 @@ def _remove_leftovers(name: str) -> None:
 
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
+    from dynamo_ray.cluster.finding import in_ray
     from dynamo_ray.cluster.running import any_listening, is_alive, is_ray_mismatch, neighbours
 
     if not instance or is_alive(instance):
@@ -100,7 +101,11 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
             is_gone = isinstance(error, ClusterNotFoundError)
             if instance:
                 render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
-            elif is_gone and profile and not any_listening(profile.addresses):
+            elif (
+                is_gone
+                and profile
+                and (not any_listening(profile.addresses) or in_ray.has_ended(profile))
+            ):
                 render.log(f"the cluster does not run any more ({error})", "dim")
             else:
                 raise

@@ -26,7 +26,7 @@ HEAD_S = 0.5
 HEADLESS = (
     "Ray's head at {0} does not answer: the cluster goes on, but members that end are not"
     " started again; when a break is possible, run `dynamo-ray stop {1}`, then"
-    " `dynamo-ray start {1}`"
+    " `dynamo-ray start {1}`; if the head only has a new address, set RAY_ADDRESS to it"
 )
 
 
@@ -80,6 +80,8 @@ async def _fetch_status(connection: ClusterAccess) -> tuple[Status, dict[int, in
 
 async def _lost_head(known: Status) -> str:
     """Return the address of Ray's head node if connecting to it fails, else an empty string."""
+    from dynamo_ray.cluster.finding import in_ray
+
     try:
         profile = load_profile(known.name)
     except BadRequestError:
@@ -94,7 +96,8 @@ async def _lost_head(known: Status) -> str:
     except TimeoutError:  # inconclusive: the head may be slow or behind a firewall
         return ""
     except OSError:
-        return profile.ray_address
+        moved, _ = await asyncio.to_thread(in_ray.search, profile)
+        return "" if moved else profile.ray_address
     writer.close()
     return ""
 

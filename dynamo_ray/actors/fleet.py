@@ -73,6 +73,7 @@ class ClusterInfo:
     node_memory: str = ""
     encrypt: str = ""
     spread_dir: str = ""  # the data directory, if the cluster was created with `spread`
+    ports: str = ""  # the range in which members listen, or "" for any port
 
     def founding(self) -> dict[str, Any]:
         return {
@@ -82,7 +83,13 @@ class ClusterInfo:
             "node_memory": self.node_memory,
             "encrypt": self.encrypt,
             "spread_dir": self.spread_dir,
+            "ports": self.ports,
         }
+
+    @property
+    def has_machines(self) -> bool:
+        """Whether the nodes are on named machines. Otherwise all members run on Ray's head."""
+        return bool(self.spread_dir) or any(one.machine for one in self.config.members)
 
     @property
     def token(self) -> str:
@@ -100,6 +107,8 @@ class ClusterInfo:
 
 def known_machines(info: ClusterInfo) -> list[Machine]:
     """Return the machines that are set up to host storage nodes and that currently respond."""
+    if not info.has_machines:
+        return []
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 
@@ -138,6 +147,7 @@ def create_coordinator(
     names = [machine.name for machine in machines]
     turn = int(name[1:]) - 1 if name[1:].isdecimal() else 0
     where = placement.preferred(names.index(home) if home in names else turn, machines)
+    where = where if info.has_machines else placement.pinned("")
     return create(info.config.name, COORDINATOR, name, where, info.founding(), name, host)
 
 
@@ -236,8 +246,10 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
                 data = ray.get(call)
                 config, view = config_from(data["charter"]), view_from(data["view"])
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
-                spread_dir = data.get("spread_dir", "")
-                return ClusterInfo(config, view, data["secrets"], memory, encrypt, spread_dir)
+                spread_dir, ports = data.get("spread_dir", ""), data.get("ports", "")
+                return ClusterInfo(
+                    config, view, data["secrets"], memory, encrypt, spread_dir, ports
+                )
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{attaching.ray_address()}; start it, or check RAY_ADDRESS"

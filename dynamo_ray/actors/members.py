@@ -31,7 +31,8 @@ from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
-from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.ports import bind_error, port_range
+from dynamo_ray.actors.ray_cluster import copy_updates, head
 from dynamo_ray.actors.rejoining import introduce_members
 from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies
@@ -151,6 +152,7 @@ class MemberActor:
         self.name = name
         self.config = config_from(founding["charter"])
         self.secrets: list[bytes] = founding["secrets"]
+        self.ports = port_range(founding.get("ports", ""))
         if encrypt := founding.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
         self._stopping = threading.Event()
@@ -306,6 +308,8 @@ class NodeActor(MemberActor):
         view = self._view()
         # The node's new record overrides its last one, so it must first know its last weight.
         if _was_restarted() and read_view(Path(self.data_dir)) is None:
+            if _actor_id() and not self.member.machine:  # earlier releases did not pin such a node
+                await asyncio.to_thread(head.check_node_is_there)
             known = await asyncio.to_thread(current_view, self.config.name, self.name)
             if known is None:
                 raise ConnectionError(
@@ -321,6 +325,7 @@ class NodeActor(MemberActor):
             view,
             self._is_first_start(),
             self.recovering,
+            self.ports,
         )
         if not server.had_peers and _actor_id() and _was_restarted():
             _in_background(introduce_members, self.config.name, self.name)
@@ -328,12 +333,21 @@ class NodeActor(MemberActor):
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
             apply = partial(in_loop, server.node.on_rate_limits)
             _in_background(rate_limits.follow, self.config, apply, self._stopping)
+        if self.member.machine:  # only now is the directory known to be this cluster's
+            copy = Path(self.data_dir).parent, self._current_founding, self.member.machine
+            with suppress(OSError):  # `follow` reports it, and tries again
+                await asyncio.to_thread(copy_updates.save, *copy, None)
+            if _actor_id():
+                _in_background(copy_updates.follow, *copy, self._stopping)
         durability = Durability[self.config.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.store.earlier_incarnation.hex()
             with suppress(OSError):
                 self.closer = await asyncio.to_thread(LogSyncWatchdog, self.data_dir, LOCK, earlier)
         return server
+
+    def _current_founding(self) -> Founding:
+        return {**self.founding, "secrets": self.secrets}
 
     def _is_first_start(self) -> bool:
         return bool(self.founding["first_start"]) and not _was_restarted()
@@ -370,7 +384,7 @@ class CoordinatorActor(MemberActor):
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name
         server = await open_coordinator(
-            self.config, self.secrets, self.name, self.host, view, port, zone, machine
+            self.config, self.secrets, self.name, self.host, view, port, zone, machine, self.ports
         )
         if self._has_machine_label and not self._is_monitoring:
             self._is_monitoring = True

@@ -2,8 +2,8 @@
 
 A storage node is pinned to its machine, so that it never starts elsewhere with an empty disk. A
 coordinator prefers one machine but can run on any. Machines are identified by a Ray label or, in a
-cluster created with `spread`, by a name saved on their disk (disk_names.py). With neither, Ray must
-run on a single machine.
+cluster created with `spread`, by a name saved on their disk (disk_names.py). With neither, a
+cluster can be created only while Ray's head is the only machine, so all its members run there.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from dynamo_ray.server.host import cores
 LOOPBACK = "127.0.0.1"
 NODE_ID = "ray.io/node-id"
 HEAD = "node:__internal_head__"
+HEAD_SHARE = 0.0001  # the least that Ray can reserve of a resource
 FALLBACKS = 8
 TASK_S = 20.0
 INSPECT_S = 60.0  # an ordinary Ray cluster may be so busy that a worker is slow to start
@@ -305,8 +306,10 @@ def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
 
 
 def pinned(machine: str) -> dict[str, Any]:
+    if not machine:
+        return {"resources": {HEAD: HEAD_SHARE}}
     # Without a resource request, a random Ray node schedules the actor, and that node may be dead.
-    return {"label_selector": _on([machine]), "memory": 1} if machine else {}
+    return {"label_selector": _on([machine]), "memory": 1}
 
 
 def _on(names: Collection[str]) -> dict[str, str]:
@@ -387,7 +390,8 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
 
 
 def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
-    ids = [node["NodeID"] for node in _alive()]
+    """Call `act(*args)` on each Ray node that can run a task; return the results that arrive."""
+    ids = reachable_among(alive_ids() - draining_nodes())
     return [*replies({one: _on_ray_node(one, act).remote(*args) for one in ids}, TASK_S).values()]
 
 

@@ -1,4 +1,4 @@
-"""Tests whether a member could listen on a port of this machine. Needs no Ray."""
+"""The ports on which members may listen, and whether one is free here. Needs no Ray."""
 
 from __future__ import annotations
 
@@ -14,3 +14,9 @@ def bind_error(host: str, port: int) -> OSError | None:
     except OSError as error:
         return error
     return None
+
+
+def port_range(text: str) -> range:
+    """Return the ports of a range such as "7400-7499", or no ports for ""."""
+    first, _, last = text.partition("-")
+    return range(int(first), int(last) + 1) if text else range(0)

@@ -337,6 +337,7 @@ async def _connect_first(
     else:
         addresses = [*filter(None, arguments.address.split(","))]
         locations = iter([Location(addresses, arguments.token or "")])
+        locations = chain(locations, _moved(arguments))
     if is_read_only(arguments.token):  # a lookup by name finds the full token
         locations = (replace(one, token=arguments.token or "") for one in locations)
     if known is not None:
@@ -467,10 +468,20 @@ def locations_of(
         not ray_address or not ray_is_from_env or _is_in(profile, ray_address)
     ):
         yield Location(profile.addresses, profile.token, cluster_id=profile.cluster_id)
+        if by_ray and not ray_address and not is_connected():
+            yield from _moved(ConnectArguments(name))
     elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):
         raise problem
     elif not is_found:
         raise ClusterNotFoundError(missing(name, str(problem or ""))) from problem
+
+
+def _moved(arguments: ConnectArguments) -> Iterator[Location]:
+    """Ask Ray where the cluster of a profile is now, after its saved addresses have failed."""
+    saved = load_profile(arguments.name) if arguments.name else None
+    if saved and (found := address_lookup.search(saved).profile):
+        given = None if arguments.token == saved.token else arguments.token
+        yield Location(found.addresses, given or found.token, cluster_id=found.cluster_id)
 
 
 def _is_in(known: Profile, ray_address: str) -> bool:

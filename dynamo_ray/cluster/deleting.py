@@ -23,6 +23,7 @@ from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
+from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
@@ -33,6 +34,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
     WrongTypeError,
 )
+from dynamo_ray.profiles.copies import delete_copy
 from dynamo_ray.profiles.files import check_name, forget
 from dynamo_ray.profiles.locks import is_held, starting
 from dynamo_ray.profiles.lookup import data_dir_to_start, missing
@@ -59,9 +61,9 @@ def delete_cluster(
     Raises ClusterExistsError if the cluster is running, ClusterNotFoundError if it does not exist,
     UnavailableError if a machine does not answer, and DataDirectoryError.
     """
-    stopped = find_stopped(name, data_dir)
+    stopped = find_stopped(name, data_dir, ray_address)
     with starting(name, name), starting(str(stopped.folder), name):
-        find_stopped(name, data_dir)  # it may have been started since
+        find_stopped(name, data_dir, ray_address)  # it may have been started since
         if stopped.machines:
             _delete_on_machines(stopped, ray_address)
         else:
@@ -75,7 +77,9 @@ def delete_cluster(
     forget(name)
 
 
-def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoredCluster:
+def find_stopped(
+    name: str, data_dir: str | os.PathLike[str] | None = None, ray_address: str | None = None
+) -> StoredCluster:
     """Return a stopped cluster's config, directory and machines.
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
@@ -87,6 +91,10 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
     if is_held(folder) or profile_of_running(name) is not None:
         raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
     stored = read_stored(folder)
+    if stored is None and not ray_selection.needs_new_ray(ray_address):
+        ray_selection.ensure(ray_address)
+        if found := on_disks.find(name, folder):
+            stored = on_disks.with_secret(found.stored)
     if stored is None:
         raise ClusterNotFoundError(missing(name, f"there is no cluster {name!r} in {folder}"))
     config = stored.config
@@ -146,6 +154,8 @@ def _nodes_by_machine(
 
 def _save_progress(stopped: StoredCluster, left: dict[str, list[str] | None]) -> None:
     with suppress(DataDirectoryError):  # a full disk must not prevent a deletion
+        if read_stored(stopped.folder) is None:  # it was found on the nodes' disks
+            directory.write_stored(stopped)
         directory.keep_deleting(stopped.folder, stopped.config.cluster_id, left)
 
 
@@ -180,6 +190,7 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
                     f"{error.filename} cannot be deleted ({error.strerror}); check its permissions"
                     " and the disk, then delete the cluster again"
                 ) from error
+    delete_copy(folder, cluster_id)
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         folder.rmdir()
     return node_folders(folder)

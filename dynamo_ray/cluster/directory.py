@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
@@ -18,7 +18,8 @@ from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
-from dynamo_ray.cluster.start_arguments import plain_following, plain_port
+from dynamo_ray.actors.ray_cluster import copy_updates
+from dynamo_ray.cluster.start_arguments import plain_following, plain_port, plain_range
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import (
     FORMAT,
@@ -31,6 +32,8 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
+from dynamo_ray.profiles import copies
+from dynamo_ray.profiles.copies import Content
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
@@ -60,6 +63,7 @@ class StoredCluster:
     follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off
     deleting: dict[str, list[str] | None] = field(default_factory=dict)
     """The progress of a deletion: {machine: its nodes to delete, or None if they are deleted}."""
+    ports: str = ""  # the range in which members listen, or "" for any port
     kept_machines: int = 0
     max_machines: int = 0
     avoid_spot: bool = False
@@ -118,8 +122,8 @@ def save_defaults(started: StoredCluster) -> None:
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
-    names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", *SIZE_KEYS
-    return {name: getattr(cluster, name) for name in names}
+    names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", "ports"
+    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS)}
 
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
@@ -127,7 +131,7 @@ def keep_config(folder: Path, config: ClusterConfig) -> bool:
 
 
 def keep_rate_limits(folder: Path, cluster_id: bytes, values: Mapping[str, int]) -> bool:
-    if (stored := read_stored(folder)) is None:
+    if (stored := _file_or_copy(folder)) is None:
         return False
     settings = with_values(stored.config.settings, values)
     return _keep(folder, cluster_id, config=replace(stored.config, settings=settings))
@@ -138,7 +142,12 @@ def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
 
 
 def keep_secrets(folder: Path, cluster_id: bytes, secrets: list[bytes]) -> bool:
-    return _keep(folder, cluster_id, secrets=secrets)
+    is_kept = _keep(folder, cluster_id, secrets=secrets)
+    if is_kept and (own := copies.read_copy(folder)) and own.machine:
+        # The nodes add their shares too, but the cluster may stop before they do.
+        with suppress(OSError), copies.editing(folder, own.content) as copy:
+            copy.add_shares(secrets, own.machine)
+    return is_kept
 
 
 def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
@@ -158,21 +167,98 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
 
 
 def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
-    """Save a setting in CLUSTER.json, on whichever machine has it. Return an error message or "".
+    """Save a setting in CLUSTER.json and its copies, on all machines. Return an error or "".
 
-    `folders` are the possible data directories. `keep(folder, *args)` writes the setting; it is
-    called locally, then on all Ray nodes, until a call returns True.
+    `folders` are the possible data directories. `keep(folder, *args)` writes the setting, and
+    returns whether the cluster is there; it is called locally, then on all Ray nodes.
     """
-    why = "it is on no Ray node"
+    why, began_ms = "it is on no Ray node", time.time_ns() // 1_000_000
     for folder in sorted(folders):
+        here = None
         try:
-            if keep(folder, *args):
-                return ""
+            here = saved_after(folder, keep, *args)
         except DataDirectoryError as error:
             why = str(error).partition(";")[0]
-        if any(actors.placement.do_on_each(keep, folder, *args)):
+        if here and not here.has_machines:
+            return ""
+        do_on_each = actors.placement.do_on_each
+        found = [one for one in (here, *do_on_each(saved_after, folder, keep, *args)) if one]
+        # The machine with the file may have an older release, which knows only `keep`.
+        is_saved = any(one.is_file for one in found) or any(do_on_each(keep, folder, *args))
+        if found and (last := latest(found)).has_machines:
+            update_copies(folder, last.content, max(last.version + 1, began_ms))
+        if found or is_saved:
             return ""
     return why
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The settings on one machine, without secrets, from CLUSTER.json or from its copy."""
+
+    content: Content
+    version: int
+    is_file: bool
+
+    @property
+    def has_machines(self) -> bool:
+        return any(one["machine"] for one in self.content["members"])
+
+
+def latest(found: Iterable[Saved]) -> Saved:
+    # The file wins a tie, because a person or an older release may have changed it since.
+    return max(found, key=lambda one: (one.version, one.is_file, one.content.get("revision", 0)))
+
+
+def saved_in(folder: Path) -> Saved | None:
+    """Return the later of a data directory's CLUSTER.json and its copy, or None without both."""
+    stored, copy = read_stored(folder), copies.read_copy(folder)
+    if stored is None:
+        return Saved(copy.content, copy.version, False) if copy else None
+    content = content_for_copy(stored)
+    if copy is None or copy.content["cluster_id"] != content["cluster_id"]:
+        return Saved(content, 0, True)
+    is_file = copy.file_version == copy.version
+    return Saved(content if is_file else copy.content, copy.version, is_file)
+
+
+def saved_after(folder: Path, keep: Callable[..., bool], *args: Any) -> Saved | None:
+    return saved_in(folder) if keep(folder, *args) else None
+
+
+def update_copies(folder: Path, content: Content, version: int) -> None:
+    """Save a new version of the copies: at once where Ray answers, and elsewhere by the nodes."""
+    update_copy(folder, content, version)
+    actors.placement.do_on_each(update_copy, folder, content, version)
+    copy_updates.publish(content, version)
+
+
+def update_copy(folder: Path, content: Content, version: int) -> None:
+    with suppress(OSError, DataDirectoryError):  # a cluster must also start on a full disk
+        if (saved := saved_in(folder)) and saved.content["cluster_id"] == content["cluster_id"]:
+            with copies.editing(folder, content) as copy:
+                copy.learn(content, version)
+                if (stored := read_stored(folder)) and content_for_copy(stored) == content:
+                    copy.file_version = max(copy.file_version, version)
+
+
+def keep_all(folder: Path, cluster_id: bytes) -> bool:
+    """Change nothing. With this, `save_anywhere` only brings the copies up to date."""
+    return _keep(folder, cluster_id)
+
+
+def _file_or_copy(folder: Path) -> StoredCluster | None:
+    saved = saved_in(folder)
+    return from_copy(folder, saved.content) if saved else None
+
+
+def from_copy(folder: Path, content: Content) -> StoredCluster:
+    """Return the cluster that a copy describes. It has no secrets."""
+    return read_file(folder / copies.COPY_FILE, given={**content, "secrets": []})
+
+
+def content_for_copy(cluster: StoredCluster) -> Content:
+    return copies.without_secrets(_content(cluster), cluster.secrets)
 
 
 def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[Path]:
@@ -183,14 +269,20 @@ def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[P
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
-    """Overwrite the saved cluster settings in `folder`/CLUSTER.json with the keyword arguments.
+    """Overwrite settings in `folder`/CLUSTER.json, or in a later copy, with the keyword arguments.
 
     Other settings are kept. Returns False, without writing, if `folder` does not hold this cluster.
     """
-    stored = read_stored(folder)
-    if stored is None or stored.config.cluster_id != cluster_id:
+    saved = saved_in(folder)
+    if saved is None or saved.content["cluster_id"] != cluster_id.hex():
         return False
-    save_defaults(replace(stored, **defaults))
+    if stored := read_stored(folder):
+        save_defaults(replace(stored, **defaults))
+    if not saved.is_file:
+        with _writing(folder / copies.COPY_FILE), copies.editing(folder, saved.content) as copy:
+            content = content_for_copy(replace(from_copy(folder, copy.content), **defaults))
+            ids = content["secret_ids"] or copy.content["secret_ids"]
+            copy.content = content | {"secret_ids": ids}
     return True
 
 
@@ -235,7 +327,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
 
 
 def delete_record(folder: Path) -> None:
-    for name in (KEPT_FILE, CONFIG_FILE):
+    for name in (copies.COPY_FILE, KEPT_FILE, CONFIG_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
@@ -264,6 +356,8 @@ def _are_in_use(nodes: Sequence[Path]) -> bool:
 def remove(nodes: Sequence[Path]) -> None:
     for node in nodes:
         shutil.rmtree(node, ignore_errors=True)
+    if not node_folders(nodes[0].parent):
+        copies.delete_copy(nodes[0].parent)
     with suppress(OSError):  # not empty, for example because of CLUSTER.json
         nodes[0].parent.rmdir()
 
@@ -291,34 +385,44 @@ def holds_other_files(folder: Path) -> bool:
     return not is_empty and not _exists(folder / CONFIG_FILE)
 
 
-def write_stored(cluster: StoredCluster, overwrite: bool = True) -> bool:
-    """Write CLUSTER.json durably. Return False if it exists and `overwrite` is false."""
+def _content(cluster: StoredCluster) -> Content:
     # New fields come last; older releases ignore them.
-    content = {
+    return {
         **cluster.config.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
         **{name: value for name, value in _defaults(cluster).items() if value},
         **({"spread": True} if cluster.spread else {}),
     }
-    path = cluster.folder / CONFIG_FILE
-    try:
+
+
+def write_stored(cluster: StoredCluster, overwrite: bool = True) -> bool:
+    """Write CLUSTER.json durably. Return False if it exists and `overwrite` is false."""
+    content, path = _content(cluster), cluster.folder / CONFIG_FILE
+    with _writing(path):
         is_written = write_private(path, json.dumps(content, indent=1), overwrite)
         kept = {key: content[key] for key in KEPT_KEYS if key in content}
         copy = cluster.folder / KEPT_FILE
         if is_written and (kept or copy.exists()):
             write_private(copy, json.dumps({cluster.config.cluster_id.hex(): kept}))
         sync_folder(cluster.folder)
+    return is_written
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise DataDirectoryError(
             f"{path} cannot be written ({error.strerror}); check the permissions and free space of"
             " the data directory"
         ) from error
-    return is_written
 
 
-def read_file(path: Path, name: str = "") -> StoredCluster:
+def read_file(path: Path, name: str = "", given: Content | None = None) -> StoredCluster:
+    """Read the settings file at `path`, or parse `given` as its content."""
     try:
-        content = json.loads(path.read_text())
+        content = given or json.loads(path.read_text())
         version = content["format"]
         if isinstance(version, int) and version > FORMAT:
             raise DataDirectoryError(
@@ -334,13 +438,24 @@ def read_file(path: Path, name: str = "") -> StoredCluster:
         port = plain_port(content.get("redis_port"))
         with suppress(OSError, ValueError, KeyError, TypeError):  # the copy is optional
             kept = json.loads((path.parent / KEPT_FILE).read_text())
-            content = kept[config.cluster_id.hex()] | content
+            content = given or kept[config.cluster_id.hex()] | content
         machines = {member.machine for member in config.members} - {""}
         spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
         follow = plain_following(content.get("follow_machines")) or 0.0
         deleting = dict(content.get("deleting", {}))
+        ports = plain_range(content.get("ports", ""))
         stored = StoredCluster(
-            path.parent, config, known, False, memory, encrypt, port, spread, follow, deleting
+            path.parent,
+            config,
+            known,
+            False,
+            memory,
+            encrypt,
+            port,
+            spread,
+            follow,
+            deleting,
+            ports,
         )
         kept, most, avoid_spot = (int(content.get(key, 0)) for key in SIZE_KEYS)
         return replace(stored, kept_machines=kept, max_machines=most, avoid_spot=bool(avoid_spot))

@@ -12,17 +12,19 @@ from typing import Any
 
 from dynamo_ray.actors import fleet, placement, pool, pool_setting, rate_limits
 from dynamo_ray.actors.access import current_secrets
-from dynamo_ray.actors.ray_cluster import attaching
+from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
 from dynamo_ray.core.membership.health import WORK, problems
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.pool import with_leave_records
+from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles import files
 
@@ -37,9 +39,26 @@ def machines(ray_address: str) -> list[Machine]:
     return placement.machines()
 
 
+def is_only_on_disks(name: str, arguments: StartArguments, folder: Path, ray_address: str) -> bool:
+    """Return whether a cluster lacks its CLUSTER.json, but can start from its nodes' disks."""
+    if directory.read_stored(folder):
+        return False
+    attaching.attach_ray(ray_address)
+    return find_on_disks(name, arguments.plain(), folder) is not None
+
+
+def find_on_disks(name: str, arguments: StartArguments, folder: Path) -> on_disks.Rebuilt | None:
+    """Look for a cluster's later settings. Raises SettingsError if `arguments` conflict."""
+    if found := on_disks.find(name, folder):
+        arguments.applied_to(found.stored.config)
+    return found
+
+
 def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
     """For a dry run, return a copy of `arguments` with the machines that `start` would choose."""
     stored = directory.read_stored(folder)
+    if stored and not stored.machines:
+        return arguments
     if not (stored.spread if stored else arguments.spread):
         return replace(arguments, machines=machines(ray_address))
     attaching.attach_ray(ray_address)
@@ -54,16 +73,25 @@ def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
 
     First checks that the cluster `name` can be created, so that bad arguments leave no files.
     """
-    if any(one.is_new for one in arguments.machines):
+    if arguments.machines and directory.read_stored(folder) is None:
         preparing.check_start(folder, name, arguments)
         preparing.check_writable(folder)
         used = {member.machine for member in arguments.config(name).members}
         chosen = [one for one in arguments.machines if one.name in used]
+        on_disks.check_unused(folder, sorted(used))
         placement.name_disks(str(folder.absolute()), chosen)
 
 
 def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> StartArguments:
     stored = directory.read_stored(folder)
+    if stored and not stored.machines:
+        if head.has_workers() and not head.is_here():
+            raise SettingsError(
+                f"cluster {stored.config.name!r} was created on one machine, so it runs on Ray's"
+                " head, but its data is on this machine; use a Ray cluster whose head is here"
+            )
+        if not placement.has_labels():
+            return arguments
     if stored is None and arguments.spread and placement.has_labels():
         arguments = replace(arguments, spread=False)  # the labels say which machines hold data
     if not (stored.spread if stored else arguments.spread):
@@ -83,6 +111,44 @@ def _machines(host: str | None) -> list[Machine]:
     return machines
 
 
+def default_host(arguments: StartArguments, folder: Path) -> str | None:
+    """Return the address for a cluster on one machine that was given none; None means loopback."""
+    if not (address := head.joinable_address()):
+        return None
+    hosts = {one.host for one in view_from(directory.views_in(folder)).nodes().values()}
+    why = "the cluster listened there before" if hosts == {placement.LOOPBACK} else ""
+    try:
+        preparing.check_host(address)
+        preparing.check_encryption(folder, arguments, address)
+    except (DynamoError, SettingsError) as error:
+        why = str(error).partition(";")[0]
+    if why:
+        _log.warning(
+            "Ray's other machines cannot reach the members, which listen at %s because %s; to"
+            " change that, start the cluster on Ray's head with --host %s",
+            placement.LOOPBACK,
+            why,
+            address,
+        )
+        return None
+    _log.warning(
+        "all members run on Ray's head, and listen at its address %s; to store the data on the"
+        " workers, create a cluster with --spread (spread=True) once they have joined",
+        address,
+    )
+    return address
+
+
+def save_profile(name: str) -> None:
+    """Save the profile of a running cluster, from what Ray and its nodes report."""
+    (info, nodes), address = fleet.survey(name), attaching.ray_address()
+    folder = str(min(fleet.data_dirs(nodes), default=""))
+    access = info.config.cluster_id.hex(), info.addresses, info.token
+    files.save_profile(
+        files.Profile(name, *access, folder, address, files.access_to(address, name))
+    )
+
+
 def undo(stored: StoredCluster) -> None:
     name = stored.config.name
     with suppress(DynamoError):
@@ -100,7 +166,13 @@ def start_members(
     absent = preparing.absent_nodes(present, machines, attaching.ray_address(), stored.spread)
     spread_dir = str(folder) if stored.spread else ""
     place = fleet.ClusterInfo(
-        config, present.view, stored.secrets, stored.node_memory, stored.encrypt, spread_dir
+        config,
+        present.view,
+        stored.secrets,
+        stored.node_memory,
+        stored.encrypt,
+        spread_dir,
+        stored.ports,
     )
     homes = dict.fromkeys(names, "") or fleet.default_homes(place)
     nodes: dict[str, Any] = {}
@@ -128,6 +200,10 @@ def start_members(
             pool_setting.set_automatic(config.cluster_id, True)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
+        if stored.machines:
+            saved = directory.saved_in(folder)
+            version = max(saved.version + 1 if saved else 0, time.time_ns() // 1_000_000)
+            directory.update_copies(folder, directory.content_for_copy(stored), version)
         for add_on in PORTS:
             add_on.wait_until_open(stored)
         if not absent:

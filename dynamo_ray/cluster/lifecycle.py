@@ -11,12 +11,13 @@ from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
-from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.actors.ray_cluster import address_lookup, ray_selection
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
+from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.running import clear_abandoned, only_cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
@@ -52,6 +53,7 @@ def start(
     nodes_per_machine: int | Literal["cores"] | None = None,
     encrypt: str | None = None,
     redis_port: int | str | None = None,
+    ports: str | None = None,
     spread: bool = False,
     follow_machines: bool | float | None = None,
     max_machines: int | None = None,
@@ -70,9 +72,10 @@ def start(
     `partitions`, `limits` and `times` are described in docs/reference/settings.md, which also says
     which of them a restart can change.
 
-    Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
-    connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one. Further
-    options, such as `namespace` and `runtime_env`, go to `ray.init`; see `attach`.
+    Members run in the Ray cluster that this process is connected to, or the one at `ray_address` or
+    RAY_ADDRESS, or else in a new local one. Further options, such as `namespace` and `runtime_env`,
+    go to `ray.init`; see `attach`. Members listen at `host`. The default is 127.0.0.1 in a local
+    Ray cluster, and the address of Ray's head in one that other machines can join.
 
     `node_memory` limits the memory that nodes fill with data. A size such as "2GB" applies to each
     node. A percentage (default "50%") of the machine's memory is shared by the nodes on it. Later
@@ -95,6 +98,9 @@ def start(
     `redis_port` is the port on which the coordinators serve Redis clients (docs/using/redis.md), or
     "off". Later starts keep the last value given. With `exist_ok`, it is also applied to a cluster
     that is already running.
+
+    `ports` limits the members to a range of ports, such as "7400-7499", for a firewall. With "off",
+    they take any free port. Later starts keep the last value given.
 
     A cluster created with `spread` keeps its number of machines: if one leaves Ray, another takes
     its place (docs/operating/nodes.md). With `max_machines`, it also grows up to that number.
@@ -125,6 +131,7 @@ def start(
         nodes_per_machine=nodes_per_machine,
         encrypt="" if encrypt is None else encrypt,
         redis_port=redis_port,
+        ports="" if ports is None else ports,
         spread=bool_of("spread", spread),
         follow_machines=follow_machines,
         max_machines=max_machines,
@@ -158,6 +165,7 @@ def _start(
             preparing.check_not_running(folder, name)
         elif directory.is_running(folder):
             if exist_ok:
+                address_lookup.follow_head(name)
                 ray_selection.attach_to_ray_of(name, None, ray_options)
             return _running(name, arguments, exist_ok)
         preparing.check_writable(folder)
@@ -177,12 +185,15 @@ def _start(
             host,
         )
     lookup.check_mounted(name, folder)
+    if found := launch.find_on_disks(name, arguments, folder):
+        on_disks.restore(found)
     arguments = launch.with_machines(arguments, folder, host)
     machines = arguments.machines
     if not machines:
         preparing.check_start(folder, name, arguments)
         preparing.check_not_running(folder, name)
         preparing.check_writable(folder)
+        host = host or launch.default_host(arguments, folder)
         for add_on in PORTS:
             add_on.check_free(arguments, host or LOOPBACK, attaching.ray_address())
     preparing.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
@@ -225,13 +236,20 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
     cluster = attach(name)
-    arguments.check(cluster.config)
-    arguments.check_running(name, cluster.node_memory, cluster.encrypt)
+    check_running(cluster, arguments)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
     if arguments.changes_following:
         following.change(name, *arguments.following)
     return cluster
+
+
+def check_running(cluster: Cluster, arguments: StartArguments) -> None:
+    """Raise SettingsError if the arguments of `start` conflict with a running cluster."""
+    arguments.check(cluster.config)
+    arguments.check_running(cluster.name, cluster.node_memory, cluster.encrypt)
+    if arguments.ports:
+        arguments.check_running_ports(cluster.name, actors.fleet.locate(cluster.name).ports)
 
 
 def attach(
@@ -248,8 +266,9 @@ def attach(
     """
     ray_selection.check_options(attach, ray_options)
     name = files.check_name(only_cluster() if name is None else name)
+    address_lookup.follow_head(name, ray_address)
     ray_selection.attach_to_ray_of(name, ray_address, ray_options)
-    from dynamo_ray.actors.ray_cluster import address_lookup, attaching
+    from dynamo_ray.actors.ray_cluster import attaching
 
     try:
         place = address_lookup.locate(name)

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
-from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.ports import bind_error, port_range
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     encryption_in,
@@ -50,6 +50,12 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
     encrypt, port = (stored.encrypt, stored.redis_port) if stored else ("", None)
     if arguments.encrypted(encrypt) == SECRET and arguments.redis(port):
         raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}")
+    ports = arguments.member_ports(stored.ports if stored else "")
+    if (arguments.ports or arguments.redis_port) and arguments.redis(port) in port_range(ports):
+        raise SettingsError(
+            f"the Redis port {arguments.redis(port)} is in the members' port range {ports}, so a"
+            " member could take it; choose a Redis port outside the range"
+        )
     if stored is None:
         if folder.exists() and not folder.is_dir():
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
@@ -102,13 +108,14 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
             _log.warning("%s changes from %s to %s", setting, *values)
         stored = replace(stored, config=config)
         save_defaults(stored)  # before any member uses the new settings
+        stored = replace(stored, ports=arguments.member_ports(stored.ports))
         memory = arguments.node_memory or stored.node_memory
         encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
         return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
     config, secret = arguments.config(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
     created = StoredCluster(folder, config, [secret], True, memory, encrypt, arguments.redis(None))
-    created = replace(created, spread=arguments.spread)
+    created = replace(created, spread=arguments.spread, ports=arguments.member_ports(""))
     if write_stored(created, overwrite=False):
         return created
     stored = read_file(folder / CONFIG_FILE, name)

@@ -187,10 +187,8 @@ class _SettingsRollout(upgrading.Rollout):
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         # Otherwise the next start could lower a limit that stored data already needs.
         folder = actors.rolling_restart.folder_of(observed)
-        here = keep_config(folder, self._config)
-        elsewhere = actors.placement.do_on_each(keep_config, folder, self._config)
-        if not here and not any(elsewhere):
+        if why := save_anywhere([folder], keep_config, self._config):
             raise DataDirectoryError(
-                f"the settings cannot be saved, because {folder / CONFIG_FILE} is on no Ray node;"
+                f"the settings cannot be saved in {folder / CONFIG_FILE}, because {why};"
                 " run the command on the machine where the cluster was started"
             )

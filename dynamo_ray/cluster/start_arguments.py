@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from dynamo_ray.actors.ports import port_range
 from dynamo_ray.cluster.arguments import (
     plain_dict,
     plain_list,
@@ -69,6 +71,7 @@ class StartArguments:
     redis_port: int | str | None = None  # a number, OFF, or None if it was not given
     spread: bool = False
     follow_machines: float | None = None  # seconds until a replacement, or 0 for off
+    ports: str = ""  # a range, OFF, or "" if it was not given
     max_machines: int | None = None
     spot: bool | None = None
     keeps_size: bool = False  # `spread` was given, even if labels have made it needless
@@ -90,6 +93,7 @@ class StartArguments:
             self,
             settings=plain_settings(self.settings),
             nodes=nodes,
+            ports=plain_range(self.ports),
             zones=plain_list("zones", self.zones, 'a list of names, as ["a", "b"]', plain_text),
             weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
             nodes_per_machine=self._plain_nodes_per_machine(),
@@ -252,6 +256,18 @@ class StartArguments:
         """Return the Redis port to use, or None for off. The default is the old port, `before`."""
         return before if self.redis_port is None else plain_port(self.redis_port)
 
+    def member_ports(self, before: str) -> str:
+        """Return the members' port range, or "" for any port. The default is the old range."""
+        return "" if self.ports == OFF else self.ports or before
+
+    def check_running_ports(self, name: str, ports: str) -> None:
+        """Raise SettingsError if the running cluster's range, `ports`, is not the one given."""
+        if self.member_ports(ports) != ports:
+            raise SettingsError(
+                f"cluster {name!r} runs with ports={ports or OFF}, not {self.ports}; stop it, and"
+                " start it with the new value"
+            )
+
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
         """Raise SettingsError if these arguments of `start` conflict with the running cluster.
 
@@ -301,6 +317,19 @@ def plain_port(given: int | str | None) -> int | None:
     if not 0 < port < 65_536:
         raise SettingsError(f"redis_port is {port}; give {PORTS}")
     return port
+
+
+def plain_range(given: str) -> str:
+    """Validate and return a `ports` argument."""
+    wanted = f'a range from 1024 to 65535, as "7400-7499", or "{OFF}"'
+    if not isinstance(given, str):
+        raise WrongTypeError(wrong_type_text("ports", given, wanted))
+    if given in ("", OFF):
+        return given
+    ports = port_range(given if re.fullmatch("[0-9]{1,5}-[0-9]{1,5}", given) else "")
+    if not ports or ports[0] < 1024 or ports[-1] > 65_535:
+        raise SettingsError(f"ports is {given!r}; give {wanted}")
+    return f"{ports[0]}-{ports[-1]}"
 
 
 def plain_following(given: object) -> float | None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
-from dynamo_ray.cluster.directory import keep_encryption
+from dynamo_ray.cluster.directory import keep_all, keep_encryption, save_anywhere
 from dynamo_ray.cluster.start_arguments import OFF, check_encrypt, encryption_mode
 from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.membership.levels import LATEST
@@ -215,6 +215,10 @@ class Rollout:
             observed, _ = self._next()  # the nodes compare after a coordinator has ended
         config = observed.place.config
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
+        if observed.place.has_machines:  # nodes of earlier releases kept no copy of CLUSTER.json
+            save_anywhere(
+                {*actors.fleet.data_dirs(observed.described)}, keep_all, config.cluster_id
+            )
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         """Save the requested encryption mode in CLUSTER.json, for later starts of the cluster.
@@ -302,8 +306,7 @@ class Rollout:
 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
     folder = actors.rolling_restart.folder_of(observed)
-    arguments = folder, observed.place.config.cluster_id, encrypt
-    if keep_encryption(*arguments) or any(actors.placement.do_on_each(keep_encryption, *arguments)):
+    if not save_anywhere([folder], keep_encryption, observed.place.config.cluster_id, encrypt):
         return
     _log.warning(
         "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",

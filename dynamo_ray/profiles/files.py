@@ -49,6 +49,15 @@ class Profile:
     mount: str = ""
     is_unfinished: bool = False
 
+    @property
+    def can_move(self) -> bool:
+        """Whether the cluster is in a Ray cluster that dynamo_ray did not start on this machine."""
+        return bool(self.cluster_id and self.ray_address) and not self.ray
+
+    def moved_to(self, found: Profile) -> Profile:
+        ray_address = found.ray_address if self.can_move else self.ray_address
+        return replace(self, addresses=found.addresses, token=found.token, ray_address=ray_address)
+
 
 # In-memory cache of clusters discovered via Ray, in case the home directory is not writable.
 _found: dict[str, Profile] = {}
@@ -84,6 +93,15 @@ def save_addresses(name: str, cluster_id: bytes, addresses: list[str]) -> None:
     profile = load_profile(name)
     if profile is not None and profile.cluster_id == cluster_id.hex():
         save_profile(replace(profile, addresses=addresses))
+
+
+def update_profile(found: Profile) -> None:
+    """Save the addresses and token that Ray has reported, if the profile is of the same cluster."""
+    with suppress(BadRequestError, OSError):  # they are only a cache
+        old = load_profile(found.name)
+        if old is not None and old.cluster_id == found.cluster_id:
+            if (new := old.moved_to(found)) != old:
+                save_profile(new)
 
 
 def remove_profile(name: str, ray_goes_on: bool = False) -> None:

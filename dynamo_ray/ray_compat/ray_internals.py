@@ -148,6 +148,12 @@ def latest_local_address() -> str:
         return ""
 
 
+@_falls_back(True)  # members then stay on loopback
+def started_ray() -> bool:
+    """Return whether `ray.init` in this process started the Ray cluster, which ends with it."""
+    return bool(_ray("_private.worker").global_worker.node.is_head())
+
+
 @_falls_back(None)
 def uses_token() -> bool | None:
     """Return whether this process sends and requires Ray's token, or None if that is unknown."""

@@ -154,7 +154,7 @@ def test_actor_placed_on_a_machine_requests_one_byte_of_memory_so_that_ray_sched
     """
     play(set())
     assert pinned("m2")["memory"] == preferred(0, [Machine("m2", "", "")])["memory"] == 1
-    assert pinned("") == preferred(0, []) == {}
+    assert preferred(0, []) == {}
 
 
 def test_ray_node_marked_dead_is_not_probed(play: Any) -> None:

@@ -90,6 +90,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr(running, "launch", ray.launch)
     monkeypatch.setattr(running, "use", lambda ray_info: None)
     monkeypatch.setattr(launch, "machines", lambda ray_address: ray.machines)
+    monkeypatch.setattr(launch, "is_only_on_disks", lambda *_: False)
     monkeypatch.setattr(running, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)
     monkeypatch.setattr(running, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))

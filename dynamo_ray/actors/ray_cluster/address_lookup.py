@@ -2,19 +2,24 @@
 
 If Ray's head node is lost, Ray kills every connected process a minute later. Clients should survive
 that, so they leave the lookup to a subprocess and never connect to Ray themselves.
+
+The addresses in a cluster's profile are a cache of what Ray knows, so each lookup updates them.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-from typing import TYPE_CHECKING, Any
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of
+from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, is_chosen
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.process import subprocesses
+from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, update_profile
 from dynamo_ray.profiles.lookup import similar
 from dynamo_ray.ray_compat import ray_options
 
@@ -22,6 +27,62 @@ if TYPE_CHECKING:
     from dynamo_ray.actors.fleet import ClusterInfo
 
 ANSWER_S = 60.0
+PROBE_S = 2.0
+
+
+class Search(NamedTuple):
+    """The result of looking for a profile's cluster in Ray."""
+
+    profile: Profile | None  # up to date, or None if the cluster was not found
+    ray_address: str  # where it was found, or else the first Ray cluster that answered, or ""
+
+
+def search(profile: Profile, ray_address: str | None = None) -> Search:
+    """Look for a cluster at `ray_address` or RAY_ADDRESS, in its last Ray, and on this machine."""
+    if not profile.can_move:
+        return Search(None, "")
+    wanted, answered = existing_ray(ray_address), ""
+    may_be_here = not wanted and "127.0.0.1" not in profile.ray_address  # loopback never moves
+    for address in dict.fromkeys([wanted, profile.ray_address, "auto" if may_be_here else ""]):
+        if not address or _is_closed(address):
+            continue
+        with suppress(ClusterNotFoundError):
+            result = _call(profile.name, address)
+            if result.get("charter", {}).get("cluster_id") == profile.cluster_id:
+                return Search(profile.moved_to(_save(result)), address)
+            answered = answered or result["ray_address"]
+    return Search(None, answered)
+
+
+def with_current_head(profile: Profile) -> Profile:
+    """Return `profile`, brought up to date if Ray's head is no longer at the saved address."""
+    has_moved = profile.can_move and _is_closed(profile.ray_address)
+    return (search(profile).profile if has_moved else None) or profile
+
+
+def follow_head(cluster: str, ray_address: str | None = None) -> None:
+    """Update the Ray address in a cluster's profile, if no other Ray cluster is chosen."""
+    if not is_chosen(ray_address) and (profile := load_profile(cluster)):
+        with_current_head(profile)
+
+
+def _is_closed(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    if "/" in host or not port.isdecimal():  # only Ray understands it
+        return False
+    with suppress(OSError, OverflowError, UnicodeError):
+        endpoint = host.strip("[]").removeprefix("::ffff:"), int(port)
+        socket.create_connection(endpoint, PROBE_S).close()
+        return False
+    return True
+
+
+def _save(result: dict[str, Any]) -> Profile:
+    name, cluster_id = result["charter"]["name"], result["charter"]["cluster_id"]
+    addresses, token = result["addresses"], result["token"]
+    found = Profile(name, cluster_id, addresses, token, ray_address=result["ray_address"])
+    update_profile(found)
+    return found
 
 
 def ask(cluster: str, ray_address: str) -> dict[str, Any]:
@@ -30,6 +91,14 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     Returns a dict with the config (`charter`), `secrets`, `view`, member `addresses` and client
     `token`. Failures raise ClusterNotFoundError, or AuthenticationError if Ray refuses access.
     """
+    result = _call(cluster, ray_address)
+    if "problem" in result:
+        kind = AuthenticationError if result["refused"] else ClusterNotFoundError
+        raise kind(result["problem"])
+    return result
+
+
+def _call(cluster: str, ray_address: str) -> dict[str, Any]:
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"
     try:
         done = subprocesses.call(__name__, "answer", [cluster, ray_address], ANSWER_S)
@@ -44,11 +113,8 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
             f"could not look up cluster {cluster!r} in the Ray cluster at {ray_address}"
             f" ({problem}); connect by address and token instead"
         )
-    result = dict(msgpack.unpackb(output, raw=False))
-    if "problem" in result:
-        kind = AuthenticationError if result["refused"] else ClusterNotFoundError
-        raise kind(result["problem"])
-    return result
+    # A subprocess of an older release does not say which Ray cluster has answered.
+    return {"ray_address": ray_address, **msgpack.unpackb(output, raw=False)}
 
 
 def answer(cluster: str, ray_address: str) -> None:
@@ -56,15 +122,17 @@ def answer(cluster: str, ray_address: str) -> None:
     signal.alarm(int(2 * ANSWER_S))  # exit even if the parent process has died
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # send all other output to stderr
+    reached = ""
     try:
         from dynamo_ray.actors.ray_cluster import attaching
 
         attaching.attach_ray(ray_address, ray_options.QUIET)
+        reached = attaching.ray_address()
         result = as_values(locate(cluster))
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
     with output:
-        output.write(msgpack.packb(result))
+        output.write(msgpack.packb(result | {"ray_address": reached}))
     os._exit(0)  # disconnecting from Ray would take time
 
 
@@ -77,12 +145,13 @@ def locate(cluster: str) -> ClusterInfo:
 
     Raises ClusterNotFoundError, whose message suggests similar cluster names if there are any.
     """
+    follow_head(cluster)
     attach_to_ray_of(cluster, None)
     from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import attaching
 
     try:
-        return fleet.locate(cluster)
+        place = fleet.locate(cluster)
     except ClusterNotFoundError as error:
         known = fleet.clusters() if attaching.is_attached() else []
         hint = similar(cluster, known)
@@ -92,3 +161,7 @@ def locate(cluster: str) -> ClusterInfo:
             f"there is no cluster {cluster!r} in the Ray cluster at {attaching.ray_address()};"
             f" {hint}"
         ) from error
+    if place.addresses:  # a cluster that is just starting has none
+        cluster_id, ray = place.config.cluster_id.hex(), attaching.ray_address()
+        update_profile(Profile(cluster, cluster_id, place.addresses, place.token, ray_address=ray))
+    return place

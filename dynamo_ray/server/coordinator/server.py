@@ -53,6 +53,7 @@ from dynamo_ray.server.coordinator.range_requests import RangeRequests
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
+from dynamo_ray.server.listening import listen
 from dynamo_ray.server.member import reply_to, wall_ms
 from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.connections import Connection
@@ -359,6 +360,7 @@ async def open_coordinator(
     port: int = 0,
     zone: str = "",
     machine: str = "",
+    ports: Sequence[int] = (),
 ) -> CoordinatorServer:
     """Start a coordinator and return its server. `zone` and `machine` tell clients its location."""
     me = runtime.random_bytes(8)
@@ -368,7 +370,11 @@ async def open_coordinator(
     # Connect before listening: an unconnected node looks failed, so a retried put that this node
     # has already minted would be minted a second time elsewhere.
     await server.wait_for_nodes(config.settings.times.suspect_s)
-    host, port = await server.open(host, port, identity)
+    try:
+        host, port = await listen(server, host, port, ports, identity)
+    except Exception:  # or each attempt would leave its connections to the nodes open
+        await server.close()
+        raise
     record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)
     server.join(replace(record, zone=zone, machine=machine))
     return server

@@ -44,6 +44,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget
+from dynamo_ray.server.listening import listen
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
@@ -65,7 +66,7 @@ from dynamo_ray.server.node.requests import check_envelope, gives_way, parse_lis
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.errors import Failure, PortInUseError
+from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
@@ -527,10 +528,12 @@ async def open_node(
     view: View,
     first_start: bool = True,
     recovering: RecoveryProgress | None = None,
+    ports: Sequence[int] = (),
 ) -> NodeServer:
     """Recover a storage node from `data_dir`, and start and return its server.
 
     It listens on `host`, on its previous port if that is free. `recovering` gets progress updates.
+    If `ports` is not empty, the node uses only one of those.
     """
     budget = MemoryBudget()
     recovering = recovering or RecoveryProgress(member.name)
@@ -542,7 +545,7 @@ async def open_node(
         known = storage.recover_view(view)
         registers = await asyncio.to_thread(open_registers, data_dir, config, member)
         server = NodeServer(config, secrets, member.node, known, storage, registers, budget)
-        await _start(server, member, data_dir, host)
+        await _start(server, member, data_dir, host, ports)
     except Exception:  # release the directory, or the next attempt would find it locked
         if server is not None:
             await server.close()
@@ -551,7 +554,9 @@ async def open_node(
     return server
 
 
-async def _start(server: NodeServer, member: RingMember, data_dir: str, host: str) -> None:
+async def _start(
+    server: NodeServer, member: RingMember, data_dir: str, host: str, ports: Sequence[int]
+) -> None:
     """Begin a node's incarnation, listen on `host`, and join the cluster."""
     config, storage = server.config, server.storage
     before = server.view.nodes().get(member.node)
@@ -570,10 +575,7 @@ async def _start(server: NodeServer, member: RingMember, data_dir: str, host: st
                 " space and restart the node"
             )
     identity = Identity(config.cluster_id, member.node, incarnation)
-    try:
-        host, port = await server.open(host, before.port if before else 0, identity)
-    except PortInUseError:
-        host, port = await server.open(host, 0, identity)
+    host, port = await listen(server, host, before.port if before else 0, ports, identity)
     revision = FIRST_REVISION + config_bits(config.revision)
     record = MemberRecord(incarnation, revision, member.node, NODE_ROLE, member.name, host, port)
     latest = before or member

@@ -109,6 +109,18 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     assert [one["name"] for one in platform.status()["nodes"]] == ["n1", "n2", "n3"]
     assert "x7." in platform.store("get x7 --exact -c carts")
 
+    # Without the head's disk, Ray is new as well.
+    token = platform.store("token -c carts")
+    for pod in (*pods, platform.head):
+        pod.delete()
+    new_head()
+    for pod in [platform.worker(labels[at], disk_of=pod) for at, pod in enumerate(pods)]:
+        pod.ready()
+    assert "restored from the nodes' disks" in platform.store(START)
+    assert platform.store("token -c carts") == token
+    assert "x7." in platform.store("get x7 --exact -c carts")
+    assert platform.status()["following"]["max_machines"] == (0 if labels[0] else 3)
+
 
 @slow
 def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):

@@ -31,9 +31,12 @@ CALLED_BY_NAME = {
     "cluster.datasets": "Reading Writing tables write_tables",
     "cluster.deduplicating": "unseen_rows",
     "cluster.deleting": "own_views check_free delete_nodes",
-    "cluster.directory": "views_in are_kept remove keep_encryption keep_following keep_redis_port",
+    "cluster.directory": "views_in are_kept remove keep_encryption keep_following keep_redis_port"
+    " node_folders saved_after update_copy keep_all Saved",
+    "cluster.finding.on_disks": "report DiskReport",
     "cluster.node_changes": "names_in",
     "core.membership.machines": "Disk",
+    "profiles.copies": "Copy",
     "server.host": "cores",
 }
 WITHOUT_NODE_SERVER = """

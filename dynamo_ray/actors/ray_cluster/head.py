@@ -1,0 +1,41 @@
+"""Ray's head, where all members run if a cluster has neither machine labels nor `spread`."""
+
+from __future__ import annotations
+
+import ray
+
+from dynamo_ray.actors.placement import HEAD, LOOPBACK
+from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.ray_compat import ray_internals
+
+
+def _addresses(only_head: bool = False) -> set[str]:
+    nodes = ray.nodes() if ray.is_initialized() else []  # type: ignore[no-untyped-call]
+    alive = (one for one in nodes if one["Alive"])
+    return {one["NodeManagerAddress"] for one in alive if HEAD in one["Resources"] or not only_head}
+
+
+def has_workers() -> bool:
+    """Return whether the Ray cluster has other machines than its head."""
+    return len(_addresses()) > 1
+
+
+def is_here() -> bool:
+    """Return whether this process runs on the machine of Ray's head."""
+    return any(bind_error(address, 0) is None for address in _addresses(only_head=True))
+
+
+def joinable_address() -> str:
+    """Return the head's address, or "" if Ray is on loopback or ends with this process."""
+    address = min(_addresses(only_head=True) - {LOOPBACK, "::1"}, default="")
+    return "" if not address or ray_internals.started_ray() else address
+
+
+def check_node_is_there() -> None:
+    """Raise DataDirectoryError unless the calling node runs on Ray's head, which has its data."""
+    if has_workers() and not is_here():
+        raise DataDirectoryError(
+            "the node's data is on Ray's head, but Ray restarted it on another machine; stop the"
+            " cluster and start it again, which ties its members to the head"
+        )

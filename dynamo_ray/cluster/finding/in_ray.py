@@ -1,0 +1,38 @@
+"""Decides whether the cluster of a profile still runs, when its addresses may have changed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dynamo_ray.actors.ray_cluster import address_lookup
+from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, run_in_thread
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.profiles.files import Profile
+from dynamo_ray.profiles.locks import is_held
+
+# For the command line, which may reach Ray only through this package.
+search, with_current_head = address_lookup.search, address_lookup.with_current_head
+
+ANSWER_S = 2.0
+
+
+async def answers(profile: Profile, timeout_s: float) -> bool:
+    """Return whether a member answers at a saved address. An open port may be another program's."""
+    address, defaults = ",".join(profile.addresses), (("timeout_s", timeout_s),)
+    arguments = ConnectArguments(address=address, token=profile.token, defaults=defaults)
+    with suppress(DynamoError):
+        async with admin_session(arguments):
+            return True
+    return False
+
+
+def has_members(profile: Profile) -> bool:
+    """Return whether members are found without Ray, whose head they can outlive."""
+    is_here = bool(profile.data_dir) and is_held(profile.data_dir)
+    return is_here or run_in_thread(answers(profile, ANSWER_S))
+
+
+def has_ended(profile: Profile) -> bool:
+    """Return whether Ray answers and does not have the cluster, and no member answers either."""
+    found = search(profile)
+    return bool(found.ray_address) and found.profile is None and not has_members(profile)

@@ -1,0 +1,128 @@
+"""Rebuilds a lost or outdated CLUSTER.json from its copies on the machines that hold the data."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import reduce
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray import actors
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.directory import Saved, StoredCluster
+from dynamo_ray.core.membership.membership import View, merge_views, view_from
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.secret_shares import combine, secret_id
+from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.profiles.copies import Copy, read_copy
+from dynamo_ray.profiles.files import CONFIG_FILE
+from dynamo_ray.wire.keys import SECRET_BYTES
+
+_log = logging.getLogger("dynamo_ray.start")
+
+
+@dataclass(frozen=True, slots=True)
+class DiskReport:
+    """One machine's copy, with the names and the merged view of the cluster's nodes there."""
+
+    copy: Copy
+    nodes: list[str]
+    view: list[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """A cluster as its copies describe it. It has no secrets if none could be restored."""
+
+    stored: StoredCluster = field(repr=False)
+    version: int
+    absent: list[str]  # the machines whose copies were not seen
+
+
+def report(folder: Path) -> DiskReport | None:
+    """Describe a data directory. A copy without nodes is ignored, as its cluster was deleted."""
+    if (copy := read_copy(folder)) is None:
+        return None
+    cluster_id, folders = bytes.fromhex(copy.content["cluster_id"]), directory.node_folders(folder)
+    nodes = [one.name for one in folders if directory.cluster_of(one) == cluster_id]
+    view = directory.views_in(folder, cluster_id)
+    return DiskReport(copy.decrypted(), nodes, view) if nodes else None
+
+
+def find(name: str, folder: Path) -> Rebuilt | None:
+    """Return the cluster on Ray's machines, unless `folder` has it as new. Writes nothing."""
+    folder, placement = folder.absolute(), actors.placement
+    own = directory.read_stored(folder, name)
+    if own and not own.machines:
+        return None
+    is_alone = len(placement.alive_ids()) < 2 and not placement.has_labels()
+    reports = [report(folder)] if is_alone else placement.do_on_each(report, folder)
+    disks = [one for one in reports if one and one.copy.content["name"] == name]
+    if own:
+        disks = [d for d in disks if d.copy.content["cluster_id"] == own.config.cluster_id.hex()]
+    if len({one.copy.content["cluster_id"] for one in disks}) > 1:
+        raise DataDirectoryError(
+            f"Ray's machines have the data of several clusters named {name!r} in {folder}; put the"
+            f" {CONFIG_FILE} of the right one there on this machine, or move the other data aside"
+        )
+    found = [Saved(one.copy.content, one.copy.version, False) for one in disks]
+    if own and (here := directory.saved_in(folder)):
+        found.append(here)
+    if not found or (last := directory.latest(found)).is_file:
+        return None
+    stored = directory.from_copy(folder, last.content)
+    view = reduce(merge_views, (view_from(one.view) for one in disks), View())
+    ring, nodes = placed(stored.config, view).ring, {node for one in disks for node in one.nodes}
+    present = {one.machine for one in ring.members if one.name in nodes}
+    absent = {one.machine for one in ring.members} - present
+    if not present and not own:  # only nodes that have left the cluster
+        return None
+    # A minority of the machines may all have missed that a secret was retired.
+    trusted = disks if len(present) > len(absent) else []
+    known = {secret_id(one): one for one in own.secrets} if own else {}
+    restored = (known.get(one) or _secret(one, trusted) for one in last.content["secret_ids"])
+    return Rebuilt(replace(stored, secrets=[*filter(None, restored)]), last.version, sorted(absent))
+
+
+def _secret(wanted_id: str, disks: Sequence[DiskReport]) -> bytes | None:
+    holders = (one.copy for one in disks if wanted_id in one.copy.shares)
+    return combine(wanted_id, {one.machine: int(one.shares[wanted_id], 16) for one in holders})
+
+
+def with_secret(stored: StoredCluster) -> StoredCluster:
+    return replace(stored, secrets=stored.secrets or [secrets.token_bytes(SECRET_BYTES)])
+
+
+def restore(found: Rebuilt) -> None:
+    """Write CLUSTER.json on this machine, and say what could not be restored."""
+    stored = with_secret(found.stored)
+    directory.write_stored(stored)
+    directory.update_copy(stored.folder, directory.content_for_copy(stored), found.version)
+    path = stored.folder / CONFIG_FILE
+    _log.warning("%s was missing or out of date, and is restored from the nodes' disks", path)
+    if found.absent:
+        _log.warning(
+            "no copy of it was found on %s, so a change that was saved only there is lost; check"
+            " `dynamo-ray settings`",
+            ", ".join(found.absent),
+        )
+    if not found.stored.secrets:
+        _log.warning(
+            "too few machines have a share of the cluster's secret, or Ray's token has changed, so"
+            " it has a new one; give the new client token to the programs that connect by address,"
+            " and to Redis clients"
+        )
+
+
+def check_unused(folder: Path, machines: Iterable[str]) -> None:
+    """Raise DataDirectoryError if a machine for a new cluster already has nodes in `folder`."""
+    for machine in machines:
+        if nodes := actors.placement.do_on(machine, directory.node_folders, folder.absolute()):
+            raise DataDirectoryError(
+                f"machine {machine!r} has a node's data in {nodes[0]}, but no {CONFIG_FILE} was"
+                " found for a cluster of this name; check the name, put that file back into"
+                f" {folder} on this machine, or choose another data directory for a new cluster"
+            )

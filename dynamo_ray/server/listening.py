@@ -1,0 +1,31 @@
+"""The choice of the port on which a member listens."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from dynamo_ray.server.member import Member
+from dynamo_ray.wire.errors import PortInUseError
+from dynamo_ray.wire.handshake import Identity
+
+
+async def listen(
+    server: Member, host: str, previous: int, allowed: Sequence[int], identity: Identity
+) -> tuple[str, int]:
+    """Listen on a free port of `allowed`, or on any if that is empty; return the host and port.
+
+    The member's `previous` port is the first choice. Raises OSError if no port is free.
+    """
+    # The ports of other members come last, because those may be about to restart.
+    taken = {one.port for one in server.view.records.values() if one.host == host}
+    ports = sorted(allowed, key=lambda port: (port != previous, port in taken))
+    for port in ports or [previous]:
+        with suppress(PortInUseError):
+            return await server.open(host, port, identity)
+    if not allowed:
+        return await server.open(host, 0, identity)
+    raise OSError(
+        f"every port of the range {allowed[0]}-{allowed[-1]} is in use on {host}, and each member"
+        " needs one; free a port, or start the cluster with a wider range (--ports)"
+    )
