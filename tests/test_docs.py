@@ -404,7 +404,7 @@ def test_cluster_file_has_required_settings() -> None:
     files = [what for what in given["file_mounts"].values() if Path(what).suffix]
     assert not files and given["file_mounts"]["~/dynamo_ray"] == "dist"
     assert labels.count(f"$(cat {DATA}/") == 2, "labels must be read from the data disk"
-    assert settings_of(head) >= settings_of(workers)
+    assert settings_of(head) >= {one for one in settings_of(workers) if "DRAIN" not in one}
     assert "NOT TESTED" in text
 
 

@@ -69,7 +69,6 @@ class StartOptions:
         "Let members listen only on these ports, for a firewall. Later starts keep the setting.",
         metavar="FIRST-LAST|off",
         show_default="any free port",
-        empty=True,
     )
     redis_port: str | None = option(
         "Serve Redis clients on this port, usually 6379. Later starts keep the setting. "

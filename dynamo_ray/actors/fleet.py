@@ -451,7 +451,8 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
     if full := [name for name, one in sorted(described.items()) if one["state"] == READ_ONLY]:
         _log.warning("%s: the disk is full, so only reads are served", ", ".join(full))
     log_filter.expect_members(one["pid"] for one in described.values() if "pid" in one)
-    for advice in grouped_advice({name: one.get("advice", ()) for name, one in described.items()}):
+    warnings = {name: described[name].get("advice", ()) for name in sorted(described)}
+    for advice in grouped_advice(warnings):
         if advice not in _advised:  # coordinators start after the nodes, and repeat the advice
             _advised.add(advice)
             _log.warning("%s", advice)

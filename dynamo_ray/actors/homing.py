@@ -30,7 +30,8 @@ from dynamo_ray.core.membership.pool import displaced, serving
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.ray_compat import ray_internals
 
-POLL_S = 10.0
+POLL_S, BUSY_POLL_S = 10.0, 2.5
+BUSY_S = 60.0  # how long polls stay frequent after a repair, as machines are often replaced in turn
 SAMPLE = 3
 _log = logging.getLogger("dynamo_ray.pool")
 
@@ -45,12 +46,15 @@ class Repair(NamedTuple):
 def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
     """Periodically move misplaced actors to their assigned machines. Runs in coordinator `me`."""
     since: dict[str, float] = {}
-    earlier = 0
+    earlier, busy_until = 0, 0.0
     # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
-    while not stopping.wait(POLL_S * max(1, earlier / 4)):
+    while not stopping.wait(
+        BUSY_POLL_S if time.monotonic() < busy_until else POLL_S * max(1, earlier / 4)
+    ):
         try:
             earlier = sum(name < me for name in fleet.member_names(cluster, COORDINATOR))
             repairs, now = needed(cluster, me), time.monotonic()
+            busy_until = now + BUSY_S if repairs else busy_until
             since = {one.member: since.get(one.member, now) for one in repairs}
             for one in repairs:
                 if now - since[one.member] >= one.after_s and not stopping.is_set():

@@ -218,7 +218,8 @@ def saved_in(folder: Path) -> Saved | None:
     content = content_for_copy(stored)
     if copy is None or copy.content["cluster_id"] != content["cluster_id"]:
         return Saved(content, 0, True)
-    is_file = copy.file_version == copy.version
+    is_from_backup = any(one in copy.retired for one in content["secret_ids"])
+    is_file = copy.file_version == copy.version and not is_from_backup
     return Saved(content if is_file else copy.content, copy.version, is_file)
 
 

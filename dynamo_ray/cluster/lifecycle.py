@@ -186,7 +186,7 @@ def _start(
         )
     lookup.check_mounted(name, folder)
     if found := launch.find_on_disks(name, arguments, folder):
-        on_disks.restore(found)
+        on_disks.restore(on_disks.wait_for_secret(name, found))
     arguments = launch.with_machines(arguments, folder, host)
     machines = arguments.machines
     if not machines:

@@ -35,9 +35,12 @@ class Copy:
     file_version: int = 0  # the last version that a CLUSTER.json in the same directory agreed with
     machine: str = ""
     shares: dict[str, str] = field(default_factory=dict, repr=False)  # in hex, by the secret's id
+    retired: list[str] = field(default_factory=list)  # the ids of former secrets
 
     def learn(self, content: Content, version: int) -> None:
         if version > self.version:
+            known = {*self.retired, *self.content["secret_ids"]}
+            self.retired = sorted(known.difference(content["secret_ids"]))
             self.content, self.version = content, version
             self.shares = {i: one for i, one in self.shares.items() if i in content["secret_ids"]}
 
@@ -79,7 +82,8 @@ def read_copy(folder: Path) -> Copy | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = json.loads((folder / COPY_FILE).read_text())
         if stored["checksum"] == _checksum(stored["copy"]):
-            return Copy(**{one.name: stored["copy"][one.name] for one in fields(Copy)})
+            names = stored["copy"].keys() & {one.name for one in fields(Copy)}
+            return Copy(**{name: stored["copy"][name] for name in names})
     return None
 
 

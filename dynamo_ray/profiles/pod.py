@@ -57,7 +57,7 @@ class Pod:
             # A healthy cluster is not asked again while the same nodes stay whole.
             beats = {one.name: json.loads(one.read_text()) for one in self.folder.glob("node-*")}
             are_whole = sorted(beats) == names and all(map(_is_fresh, beats.values()))
-            if _is_fresh(at_s) if problem else are_whole:
+            if are_whole if names and not problem else _is_fresh(at_s):
                 return Readiness(is_ready, problem)
         return None
 

@@ -27,6 +27,9 @@ FALLBACKS = {
     "latest_local_address": "auto",
     "pids_in_log_names": set(),
     "draining_nodes": set(),
+    "drain_deadlines": {},
+    "shutdowns": {},
+    "started_ray": True,
     "actors_on": (),
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
@@ -47,7 +50,8 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
         else:
             with pytest.raises(BadRequestError, match=r"cannot .* with Ray 3\.0\.0; upgrade"):
                 USES[name](*arguments)
-    assert len(caplog.records) == (name in ("draining_nodes", "actors_on"))
+    warns = name in ("draining_nodes", "drain_deadlines", "shutdowns", "actors_on")
+    assert len(caplog.records) == warns
 
 
 def test_ci_tests_the_oldest_and_newest_supported_ray():

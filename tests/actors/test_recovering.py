@@ -115,7 +115,7 @@ def test_recovering_actor_reports_its_progress(
     go_on, started = threading.Event(), threading.Event()
 
     async def open_slowly(*given: Any) -> Any:
-        progress: RecoveryProgress = given[-1]
+        progress: RecoveryProgress = given[7]
         progress.begin()
         progress.on_progress(30, 1_000_000, 3_000_000)
         started.set()

@@ -43,10 +43,18 @@ def test_probes_share_one_checking_process_and_need_none_once_the_cluster_is_hea
     assert ready.check() == READY and not locks
 
 
-@pytest.mark.parametrize("change", ["hangs", "loses data", "restarts", "is new"])
+def test_pod_without_a_node_is_ready_only_while_it_is_checked(pod, locks, monkeypatch):
+    pod.folder.mkdir(parents=True)
+    pod.save(READY)
+    assert ready.check() == READY
+    monkeypatch.setattr(pods, "STALE_S", 0)
+    assert not ready.check().is_ready and locks
+
+
+@pytest.mark.parametrize("change", ["hangs", "loses data", "restarts"])
 def test_cluster_is_checked_again_if_the_node_of_a_ready_pod_changes(pod, locks, change):
     pod.folder.mkdir(parents=True)
-    pod.save(READY, {"restarts": [1], "is new": []}.get(change, [os.getpid()]))
+    pod.save(READY, {"restarts": [1]}.get(change, [os.getpid()]))
     pod.beat(change != "loses data")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pods, "STALE_S", 0 if change == "hangs" else 1000)

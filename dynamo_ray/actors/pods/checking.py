@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from dataclasses import replace
 
 import ray
 
@@ -20,12 +21,15 @@ from dynamo_ray.errors import ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles.pod import Pod, pod_of
 from dynamo_ray.ray_compat import ray_options
 
-POLL_S, MAX_POLL_S = 0.5, 4.0
+POLL_S, MAX_POLL_S = 0.5, 2.0
 CONFIRMATIONS = 2  # the statuses of one round are not of one moment
 
 
 def main(raylet: str) -> None:
-    """Save a verdict on the pod of `raylet` every few seconds, until its clusters are healthy."""
+    """Save a verdict on the pod of `raylet` every few seconds, until its clusters are healthy.
+
+    A pod without a node is checked for ever, because it may be the spare for the next lost one.
+    """
     if (pod := pod_of(raylet)) is None:
         return
     threading.Thread(target=_end_with, args=(pod,), daemon=True).start()
@@ -37,11 +41,12 @@ def main(raylet: str) -> None:
         except (DynamoError, ray.exceptions.RayError) as error:
             verdict, nodes = Readiness(False, str(error)), []
         healthy = 0 if verdict.problem else healthy + 1
-        if healthy in (0, CONFIRMATIONS):
+        if not 0 < healthy < CONFIRMATIONS:
             pod.save(verdict, nodes)
-        if healthy == CONFIRMATIONS:
+        if healthy >= CONFIRMATIONS and nodes:
             os._exit(0)  # disconnecting from Ray would take time
-        time.sleep(POLL_S if healthy else min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 30))
+        pause_s = min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 30)
+        time.sleep(POLL_S if healthy == 1 else pause_s)
 
 
 def _end_with(pod: Pod) -> None:
@@ -59,9 +64,10 @@ def _check(pod: Pod) -> tuple[Readiness, list[int]]:
         if not answering:
             raise ClusterNotFoundError(f"no member of cluster {cluster!r} is up")
         view = fleet.merged(View(), statuses.values())
-        info = fleet.locate(cluster, answering)
+        info = replace(fleet.locate(cluster, answering), view=view)
+        homes = fleet.coordinator_homes(info)
         here = {name: one for name, one in statuses.items() if one.get("ray_node") == pod.ray_node}
-        is_ready, problem = readiness(placed(info.config, view), statuses, here)
+        is_ready, problem = readiness(placed(info.config, view), statuses, here, homes)
         if problem:
             verdicts.append(Readiness(is_ready, f"cluster {cluster}: {problem}"))
         pids += [one["pid"] for one in here.values()]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
@@ -21,6 +22,7 @@ from dynamo_ray.profiles.copies import Copy, read_copy
 from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.wire.keys import SECRET_BYTES
 
+JOIN_S = 120.0
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -85,6 +87,22 @@ def find(name: str, folder: Path) -> Rebuilt | None:
     known = {secret_id(one): one for one in own.secrets} if own else {}
     restored = (known.get(one) or _secret(one, trusted) for one in last.content["secret_ids"])
     return Rebuilt(replace(stored, secrets=[*filter(None, restored)]), last.version, sorted(absent))
+
+
+def wait_for_secret(name: str, found: Rebuilt) -> Rebuilt:
+    """Give absent machines time to bring their shares, because a new secret cannot be undone."""
+    deadline = time.monotonic() + JOIN_S
+    if found.absent and not found.stored.secrets:
+        _log.warning(
+            "waiting %g s for %s to join Ray, without which the cluster gets a new secret and new"
+            " tokens; to keep them, interrupt this, and start again later",
+            JOIN_S,
+            ", ".join(found.absent),
+        )
+    while found.absent and not found.stored.secrets and time.monotonic() < deadline:
+        time.sleep(JOIN_S / 40)
+        found = find(name, found.stored.folder) or found
+    return found
 
 
 def _secret(wanted_id: str, disks: Sequence[DiskReport]) -> bytes | None:

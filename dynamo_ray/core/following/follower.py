@@ -22,7 +22,7 @@ from dynamo_ray.core.following.checks import Observation, listed
 from dynamo_ray.core.following.drain import drain_moves
 from dynamo_ray.core.following.journal import Ending, Journal
 from dynamo_ray.core.following.setting import REPLACE_AFTER_S as REPLACE_AFTER_S
-from dynamo_ray.core.following.size import MAX_FAILED, id_of
+from dynamo_ray.core.following.size import id_of
 from dynamo_ray.core.following.size import is_left_empty as is_left_empty
 from dynamo_ray.core.membership.machines import CORES, Machine
 from dynamo_ray.core.membership.membership import View
@@ -33,6 +33,7 @@ from dynamo_ray.core.values import value
 
 LEADER_TIMEOUT_S = 60.0  # another coordinator leads if the journal has not changed for this long
 START_S = 60.0  # how long other changes wait for a new node, so that data moves only once
+MAX_TEMPORARY = 3  # if this many cannot start, the cause is probably on every machine
 MAX_SENTENCES = 10
 MOVING = "partitions are moving to their new owners"
 NOT_UP_YET = "its replacement is not up yet"
@@ -490,7 +491,7 @@ class _Round:
         if self._expects_nodes():
             return None
         failed = {one.machine for one in self._failed_temporary()}
-        untried = seen.staying if len(failed) < MAX_FAILED else []
+        untried = seen.staying if len(failed) < MAX_TEMPORARY else []
         hosts = [one for one in untried if one.machine not in failed and seen.has_room_beside(one)]
         if not (names := dict.fromkeys(one.machine for one in [*spares, *hosts])):
             return None
@@ -594,7 +595,8 @@ class _Round:
             return
         held = f"partitions are not moved while nodes are not up ({away or not_up})"
         # Waiting also keeps a new node free to replace a missing one.
-        is_changing = journal.replacement or self._expects_nodes() or self._surplus_spares()
+        has_surplus = any(map(seen.is_up, self._surplus_spares()))
+        is_changing = journal.replacement or self._expects_nodes() or has_surplus
         if not urgent and (away or is_changing):
             self._waiting += [held] if away else []
             return

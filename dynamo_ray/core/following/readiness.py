@@ -25,26 +25,39 @@ class Readiness(NamedTuple):
     problem: str = ""  # empty once the cluster is healthy
 
 
-def readiness(placement: Placement, answers: Statuses, here: Collection[str]) -> Readiness:
-    """Judge the pod that runs the nodes `here`, from the statuses of the members that answer."""
-    ring = placement.ring
-    names = [one.name for one in ring.members] + [one.name for one in serving(placement.view)]
+def readiness(
+    placement: Placement, answers: Statuses, here: Collection[str], homes: Mapping[str, str]
+) -> Readiness:
+    """Judge the pod that runs the nodes `here`, from the statuses of the members that answer.
+
+    `homes` has the machine of each coordinator that returns to its own after a failover.
+    """
+    ring, pool, slots = placement.ring, serving(placement.view), Counter(placement.ring.slots)
+    names = [one.name for one in ring.members] + [one.name for one in pool]
     statuses = {name: answers.get(name, {"state": "down"}) for name in names}
+    # A node that an operator has drained may be away for long.
+    used = [one for one in ring.members if one.weight or slots[one.node]]
+    ignored = {(one.name, "state") for one in {*ring.members} - {*used}}
     known = problems(statuses, len(placement.under_way), ring.copies)
+    known = [one for one in known if (one.member, one.kind) not in ignored]
     found = [one.text for one in sorted(known, key=lambda one: one.kind not in CAUSES)]
-    slots = Counter(ring.slots)
-    for one in ring.members:
+    for one in used:
         if statuses[one.name].get("owned") != slots[one.node]:
             found.append(f"{one.name} has yet to learn which partitions it owns")
-        elif slots[one.node] and not one.weight:  # a temporary node shares another's machine
+        elif not one.weight:  # a temporary node shares another's machine
             found.append(f"{one.name} is being drained, and still owns partitions")
+    # Coordinators that have failed over may all be in the pod that goes next.
+    at_home = {one.machine for one in pool if one.machine == homes.get(one.name)}
+    if len(at_home) < 2 <= len({*homes.values()}):
+        found.append("fewer than two machines have their own coordinator yet")
     if not found:
         return Readiness(True)
     # In a cold start, a pod that brought its data must not wait for pods that may be waiting for
     # it. They are missing or not ready themselves, and the last of them waits for everything.
     own = [statuses[one.name] for one in ring.members if one.name in here]
     brought_data = all(one["state"] == "up" and one.get("had_data") and one["owned"] for one in own)
-    awaits_others = any(statuses[one.name]["state"] == "down" for one in ring.members)
+    brought_data &= not any(one.member in here and one.kind in ("votes", "drain") for one in known)
+    awaits_others = any(statuses[one.name]["state"] == "down" for one in used)
     return Readiness(bool(own) and brought_data and awaits_others, found[0])
 
 

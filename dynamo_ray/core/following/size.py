@@ -7,7 +7,7 @@ if the machine that it should replace comes back in time.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from hashlib import blake2b
 
 from dynamo_ray.core.following.checks import Observation
@@ -16,7 +16,7 @@ from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
 from dynamo_ray.core.membership.membership import ID_BYTES, View
 from dynamo_ray.core.membership.ring import Member, NodeId
 
-MAX_FAILED = 3  # if this many nodes cannot start, the cause is probably on every machine
+MAX_FAILED = 20  # if this many nodes cannot start, the cause is probably on every machine
 
 
 def id_of(*names: str) -> NodeId:
@@ -64,17 +64,18 @@ def _within_limit(
     late: Collection[NodeId],
 ) -> Iterator[Machine]:
     starting = [one for one in journal.starting if seen.stays(one.machine)]
-    if sum(one.node in late for one in starting if one.weight) >= MAX_FAILED:
+    if sum(one.node in late for one in journal.starting if one.weight) >= MAX_FAILED:
         return
     members = seen.members.values()
-    counted = [*members, *(one for one in starting if one.node not in late)]
+    counted = [one for one in members if one.node not in journal.spares or seen.is_up(one)]
+    counted += [one for one in starting if one.node not in late]
     zones = Counter(
         {one.machine: one.zone for one in counted if one.machine not in leaving}.values()
     )
     had = Counter({one.machine: one.zone for one in members}.values())
     needed_zones = min(len(had), seen.placement.ring.copies)
     groups = {seen.machines[one.machine].group for one in members if one.machine in seen.machines}
-    while (room := seen.limit - zones.total()) > 0:
+    while (room := max(seen.limit - zones.total(), needed_zones - len(zones))) > 0:
         # A machine in the wrong zone could replace nothing, and would keep the right one out.
         if room <= needed_zones - len(zones):
             free = [one for one in free if not zones[one.zone]]
@@ -94,8 +95,17 @@ def surplus(seen: Observation, journal: Journal) -> list[Member]:
         return []
     nodes = [one for one in [*seen.members.values(), *journal.starting] if seen.stays(one.machine)]
     optional = {*journal.spares, *journal.emptying}
-    kept = {one.machine for one in nodes if one.node not in optional}
-    for one in sorted(nodes, key=lambda one: (-seen.slots[one.node], not seen.is_up(one))):
-        if len(kept) < seen.limit:
-            kept.add(one.machine)
-    return [one for one in nodes if one.machine not in kept]
+    kept = {one.machine: one.zone for one in nodes if one.node not in optional}
+    # A spare that has not started displaces none, or broken machines would be retried for ever.
+    ranked = sorted(nodes, key=lambda one: -seen.slots[one.node])
+    for one in (one for one in ranked if seen.is_up(one) or seen.slots[one.node]):
+        if _has_room(seen, kept, one):
+            kept[one.machine] = one.zone
+    return [one for one in nodes if one.machine not in kept and not _has_room(seen, kept, one)]
+
+
+def _has_room(seen: Observation, kept: Mapping[str, str], node: Member) -> bool:
+    """Return whether a node's machine fits the limit, or is needed for its zone."""
+    zones = {*kept.values()}
+    is_needed = node.zone not in zones and len(zones) < seen.placement.ring.copies
+    return len(kept) < seen.limit or is_needed

@@ -73,7 +73,6 @@ def grouped_advice(advice: Mapping[str, Iterable[str]]) -> Iterator[str]:
             text = warning.removeprefix(f"{name}: ")
             reporters.setdefault(text, []).extend([name] * (text != warning))
     for text, names in reporters.items():
-        names.sort(key=lambda name: (len(name), name))
         yield f"{', '.join(names)}: {text}" if names else text
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ import dynamo_ray
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.ray_cluster import copy_updates
 from dynamo_ray.cluster import directory, launch
+from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.secret_shares import combine, secret_id, share_of
 from dynamo_ray.core.settings import SettingsError
@@ -32,6 +34,7 @@ class Disks(Hosts):
         super().__init__(root, patch)
         patch.setattr(ray_internals, "kv_put", lambda _, text, *__: setattr(self, "latest", text))
         patch.setattr(launch, "start_members", self._start_members)
+        patch.setattr(on_disks, "JOIN_S", 0)
         self.create(spread)
         self.first, self.latest = directory.read_stored(self.folder), None
         for host in "abc":
@@ -129,6 +132,22 @@ def test_old_disk_of_the_head_is_brought_up_to_date(disks, tmp_path):
     old.rename(disks.folder)
     disks.save(directory.keep_all)
     assert disks.started().secrets == [NEW]
+
+
+def test_file_from_a_backup_does_not_bring_back_a_revoked_secret(disks):
+    disks.save(directory.keep_secrets, [NEW])
+    directory.write_stored(disks.first)
+    assert disks.started().secrets == [NEW]
+
+
+def test_start_waits_for_the_machines_that_have_the_missing_shares(disks, monkeypatch):
+    disks.lose_head()
+    for host in "bc":
+        disks.copy(host).unlink()
+    clock = SimpleNamespace(monotonic=iter(range(99)).__next__, sleep=lambda _: disks.run_node("b"))
+    monkeypatch.setattr(on_disks, "time", clock)
+    monkeypatch.setattr(on_disks, "JOIN_S", 9)
+    assert disks.started().secrets == disks.first.secrets
 
 
 def test_edit_of_the_current_file_wins_over_the_copies(disks):

@@ -4,11 +4,14 @@ import pytest
 
 from dynamo_ray.core.following.follower import SetWeight
 from dynamo_ray.core.following.readiness import keeps_pod_ready, readiness
+from dynamo_ray.core.membership.membership import MemberRecord, View
 from tests.core.following.test_follower import Model
 
+UP = {"state": "up"}
 
-def verdict(model, *here):
-    return readiness(model.placement, model.statuses(), here)
+
+def verdict(model, *here, **homes):
+    return readiness(model.placement, model.statuses() | dict.fromkeys(homes, UP), here, homes)
 
 
 @pytest.mark.parametrize("here", [(), ("n1",), ("n2",)])
@@ -43,6 +46,27 @@ def test_only_a_pod_that_brought_its_data_does_not_wait_for_absent_pods():
     model.reports["n1"] = {"had_data": True, "doubted": 16, "checks_disk": True}
     assert verdict(model, "n1").is_ready and verdict(model, "n1").problem
     assert not any(verdict(model, *here).is_ready for here in ([], ["n2"], ["n3"], ["n1", "n2"]))
+    for report in ({"exact": {"without_votes": 1}}, {"drain": {"left_s": 1}}):
+        model.reports["n1"] = {"had_data": True, **report}
+        assert not verdict(model, "n1").is_ready
+
+
+def test_no_pod_waits_for_a_node_that_an_operator_has_drained():
+    model = Model()
+    model.now = 1
+    model.perform(SetWeight("n4", 0))
+    model.run(50)
+    del model.machines["m4"]
+    assert verdict(model) == (True, "")
+
+
+@pytest.mark.parametrize("machine", ["m1", "m2"])
+def test_new_pod_waits_while_all_coordinators_could_go_with_one_pod(machine):
+    model = Model(3)
+    for name, at in (("c1", "m1"), ("c2", machine)):
+        record = MemberRecord(b"1", 0, b"", "coordinator", name, "h", 1, machine=at)
+        model.learn(View().with_records([record]))
+    assert verdict(model, c1="m1", c2="m2").is_ready == (machine == "m2")
 
 
 def test_node_takes_its_pods_readiness_back_only_for_its_own_problems():

@@ -126,6 +126,41 @@ def test_another_spare_is_tried_if_no_node_starts_on_the_first():
     assert model.used == "m1 m2 m5" and not model.follower.journal.has_work
 
 
+def test_broken_machines_are_tried_only_once_and_keep_no_good_one_out():
+    model = keeping()
+    model.broken = {*"abc"}
+    for name in "abc":
+        model.add(name)
+    model.shut_down("m3")
+    model.run(2000)
+    assert not model.placement.view.removals
+    model.add("m4")
+    model.run(100)
+    assert model.used == "m1 m2 m4" and not model.follower.journal.has_work
+
+
+def test_another_spare_is_tried_if_the_disk_of_the_first_is_full():
+    model = keeping()
+    model.add("m4")
+    model.add("m5")
+    model.reports["n4"] = {"state": "read-only"}
+    model.shut_down("m3")
+    model.run(100)
+    assert model.statuses()["n5"]["owned"] == 16
+    model.reports.clear()
+    model.run(100)
+    assert model.used == "m1 m2 m5"
+
+
+def test_limit_does_not_keep_out_the_only_machine_of_a_zone():
+    model = keeping(4, zones=3)
+    model.limit = 3
+    model.add("m5", "z0")
+    model.shut_down("m3")
+    model.run(100)
+    assert model.used == "m1 m2 m4 m5"
+
+
 def test_spare_machine_gets_as_many_nodes_as_the_one_that_it_replaces():
     model = Model(3)
     model.limit = 3

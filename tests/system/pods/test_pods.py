@@ -55,7 +55,8 @@ def addresses(pods):
 )
 def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels, keys):
     platform.new_head().start().joined()
-    # Without labels, the first pod is drained to a spare. The others end before their successors.
+    # Without labels, the first pod is drained to a spare. The second ends too soon for that, and
+    # the others end before their successors begin.
     drains = [1 if labels[0] else 10 * WAIT_S, 1, 1]
     pods = [platform.worker(*one, empty_dir=True) for one in zip(labels, drains, strict=True)]
     pods = [pod.ready() for pod in pods]
@@ -63,12 +64,14 @@ def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels,
     assert "n1, n2, n3: the data is on a disk that ends with its pod" in said
     with platform.load(keys) as result:
         for turn, label in enumerate(labels * 2):
-            if turn or label:
+            if turn > 1 or label:
                 pods.pop(0).delete()
                 pods.append(platform.worker(label, empty_dir=True))
             else:
                 pods.append(platform.worker(empty_dir=True).ready())
                 pods.pop(0).delete()
+                if turn:
+                    wait(lambda: pods[-1].probe()[1] == "9", 30, "the spare to notice the loss")
             pods[-1].ready()
         platform.shows("HEALTHY", "ends with its pod")
         assert platform.used() == addresses(pods)
