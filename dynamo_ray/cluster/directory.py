@@ -218,8 +218,7 @@ def saved_in(folder: Path) -> Saved | None:
     content = content_for_copy(stored)
     if copy is None or copy.content["cluster_id"] != content["cluster_id"]:
         return Saved(content, 0, True)
-    is_from_backup = any(one in copy.retired for one in content["secret_ids"])
-    is_file = copy.file_version == copy.version and not is_from_backup
+    is_file = copy.file_version == copy.version and not copy.outdates(content["secret_ids"])
     return Saved(content if is_file else copy.content, copy.version, is_file)
 
 
@@ -283,7 +282,7 @@ def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
         with _writing(folder / copies.COPY_FILE), copies.editing(folder, saved.content) as copy:
             content = content_for_copy(replace(from_copy(folder, copy.content), **defaults))
             ids = content["secret_ids"] or copy.content["secret_ids"]
-            copy.content = content | {"secret_ids": ids}
+            copy.change(content | {"secret_ids": ids})
     return True
 
 

@@ -39,10 +39,18 @@ class Copy:
 
     def learn(self, content: Content, version: int) -> None:
         if version > self.version:
-            known = {*self.retired, *self.content["secret_ids"]}
-            self.retired = sorted(known.difference(content["secret_ids"]))
-            self.content, self.version = content, version
+            self.change(content)
+            self.version = version
             self.shares = {i: one for i, one in self.shares.items() if i in content["secret_ids"]}
+
+    def change(self, content: Content) -> None:
+        known = {*self.retired, *self.content["secret_ids"]}
+        self.content, self.retired = content, sorted(known.difference(content["secret_ids"]))
+
+    def outdates(self, secret_ids: Sequence[str]) -> bool:
+        """Return whether a file with these secrets is from before a change of the secret."""
+        is_retired = any(one in self.retired for one in secret_ids)
+        return is_retired or {*secret_ids} <= {*self.content["secret_ids"][1:]}
 
     def add_shares(self, secrets: Sequence[bytes], machine: str) -> None:
         # Under a second name, the disk would get a second share, and its snapshot has the first.

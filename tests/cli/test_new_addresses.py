@@ -89,3 +89,9 @@ def test_start_is_refused_while_members_outlive_their_ray(dr, answer, fake):
     save_profile(replace(load_profile("carts"), addresses=answer["addresses"]))
     assert not in_ray.has_ended(load_profile("carts"))
     assert "running already" in dr("start", "carts").err and not fake.started
+
+
+def test_cluster_whose_actors_wait_for_their_pods_has_not_ended(answer):
+    del answer["charter"]
+    answer["has_actors"] = True
+    assert not in_ray.has_ended(load_profile("carts"))

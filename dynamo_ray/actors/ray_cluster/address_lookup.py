@@ -34,7 +34,7 @@ class Search(NamedTuple):
     """The result of looking for a profile's cluster in Ray."""
 
     profile: Profile | None  # up to date, or None if the cluster was not found
-    ray_address: str  # where it was found, or else the first Ray cluster that answered, or ""
+    ray_address: str  # where it was found, or else the first Ray cluster that lacks it, or ""
 
 
 def search(profile: Profile, ray_address: str | None = None) -> Search:
@@ -50,6 +50,8 @@ def search(profile: Profile, ray_address: str | None = None) -> Search:
             result = _call(profile.name, address)
             if result.get("charter", {}).get("cluster_id") == profile.cluster_id:
                 return Search(profile.moved_to(_save(result)), address)
+            if result.get("has_actors"):  # they may be waiting for their machines
+                return Search(None, "")
             answered = answered or result["ray_address"]
     return Search(None, answered)
 
@@ -122,15 +124,17 @@ def answer(cluster: str, ray_address: str) -> None:
     signal.alarm(int(2 * ANSWER_S))  # exit even if the parent process has died
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # send all other output to stderr
-    reached = ""
+    reached, has_actors = "", False
     try:
+        from dynamo_ray.actors import fleet
         from dynamo_ray.actors.ray_cluster import attaching
 
         attaching.attach_ray(ray_address, ray_options.QUIET)
-        reached = attaching.ray_address()
+        reached, has_actors = attaching.ray_address(), cluster in fleet.clusters()
         result = as_values(locate(cluster))
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
+        result["has_actors"] = has_actors
     with output:
         output.write(msgpack.packb(result | {"ray_address": reached}))
     os._exit(0)  # disconnecting from Ray would take time

@@ -72,7 +72,9 @@ def find(name: str, folder: Path) -> Rebuilt | None:
         )
     found = [Saved(one.copy.content, one.copy.version, False) for one in disks]
     if own and (here := directory.saved_in(folder)):
-        found.append(here)
+        # A new disk of the head does not know the secrets that were retired before its time.
+        current = (one.copy for one in disks if one.copy.version >= here.version)
+        found += [] if any(one.outdates(here.content["secret_ids"]) for one in current) else [here]
     if not found or (last := directory.latest(found)).is_file:
         return None
     stored = directory.from_copy(folder, last.content)

@@ -122,12 +122,16 @@ class Observation:
 
     def is_unused(self, node: Member) -> bool:
         """Return whether a node is up, owns no partition, and is not about to get one."""
-        if self.slots[node.node] or not self.has_data(node):
-            return False
-        return all(one.target != node.node for one in self.placement.under_way.values())
+        return not self.slots[node.node] and self.has_data(node) and not self._is_target(node)
 
     def is_empty(self, node: Member) -> bool:
-        return self.is_unused(node) and holds_nothing(self.statuses[node.name])
+        """Return whether a node holds nothing and is to get nothing, even if its disk is full."""
+        if self.slots[node.node] or not self.is_serving(node) or self._is_target(node):
+            return False
+        return holds_nothing({**self.statuses[node.name], "state": "up"})
+
+    def _is_target(self, node: Member) -> bool:
+        return any(one.target == node.node for one in self.placement.under_way.values())
 
     def other_owners(self, node: Member) -> list[Member]:
         """Return the nodes that share a partition with `node`, or all owners if it owns none."""
@@ -198,9 +202,12 @@ def only_copy(seen: Observation, lost: Member) -> str:
     if w == 1 and seen.slots[lost.node]:
         return "it may hold the only copy of a write, as W is 1"
     # Any W machines that are cut off together can go on acknowledging writes, as stand-ins.
-    away = {one.machine for one in seen.members.values() if seen.state(one) == "down"}
-    if len(away.difference(seen.draining)) >= w:
-        return f"the missing machines may hold the only copies of a write, as W is {w}"
+    away = [one for one in seen.members.values() if seen.state(one) == "down"]
+    if len({one.machine for one in away}.difference(seen.draining)) >= w:
+        return (
+            f"the missing nodes ({listed(away)}) may hold the only copies of a write, as W is {w};"
+            " bring them back, or run `dynamo-ray node replace`"
+        )
     return ""
 
 

@@ -56,8 +56,9 @@ def readiness(
     # it. They are missing or not ready themselves, and the last of them waits for everything.
     own = [statuses[one.name] for one in ring.members if one.name in here]
     brought_data = all(one["state"] == "up" and one.get("had_data") and one["owned"] for one in own)
-    brought_data &= not any(one.member in here and one.kind in ("votes", "drain") for one in known)
-    awaits_others = any(statuses[one.name]["state"] == "down" for one in used)
+    is_any_down = any(statuses[one.name]["state"] == "down" for one in used)
+    # Such a pod may need the others even for its votes, so only a drain counts against it.
+    awaits_others = is_any_down and not any(one.get("drain") for one in own)
     return Readiness(bool(own) and brought_data and awaits_others, found[0])
 
 

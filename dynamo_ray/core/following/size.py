@@ -64,16 +64,18 @@ def _within_limit(
     late: Collection[NodeId],
 ) -> Iterator[Machine]:
     starting = [one for one in journal.starting if seen.stays(one.machine)]
-    if sum(one.node in late for one in journal.starting if one.weight) >= MAX_FAILED:
-        return
     members = seen.members.values()
+    failed = [one for one in journal.starting if one.node in late]
+    failed += [one for one in members if one.node in journal.spares and not seen.is_up(one)]
+    if len(failed) >= MAX_FAILED:
+        return
     counted = [one for one in members if one.node not in journal.spares or seen.is_up(one)]
     counted += [one for one in starting if one.node not in late]
     zones = Counter(
         {one.machine: one.zone for one in counted if one.machine not in leaving}.values()
     )
-    had = Counter({one.machine: one.zone for one in members}.values())
-    needed_zones = min(len(had), seen.placement.ring.copies)
+    had = Counter({one.machine: one.zone for one in seen.owners}.values())
+    needed_zones = _needed_zones(seen)
     groups = {seen.machines[one.machine].group for one in members if one.machine in seen.machines}
     while (room := max(seen.limit - zones.total(), needed_zones - len(zones))) > 0:
         # A machine in the wrong zone could replace nothing, and would keep the right one out.
@@ -104,8 +106,12 @@ def surplus(seen: Observation, journal: Journal) -> list[Member]:
     return [one for one in nodes if one.machine not in kept and not _has_room(seen, kept, one)]
 
 
+def _needed_zones(seen: Observation) -> int:
+    return min(len({one.zone for one in seen.owners}), seen.placement.ring.copies)
+
+
 def _has_room(seen: Observation, kept: Mapping[str, str], node: Member) -> bool:
     """Return whether a node's machine fits the limit, or is needed for its zone."""
     zones = {*kept.values()}
-    is_needed = node.zone not in zones and len(zones) < seen.placement.ring.copies
+    is_needed = node.zone not in zones and len(zones) < _needed_zones(seen)
     return len(kept) < seen.limit or is_needed

@@ -134,10 +134,16 @@ def test_old_disk_of_the_head_is_brought_up_to_date(disks, tmp_path):
     assert disks.started().secrets == [NEW]
 
 
-def test_file_from_a_backup_does_not_bring_back_a_revoked_secret(disks):
-    disks.save(directory.keep_secrets, [NEW])
+@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize("has_new_head", [False, True])
+def test_file_from_a_backup_does_not_undo_a_change_of_the_secret(disks, is_revoked, has_new_head):
+    secrets = [NEW] if is_revoked else [NEW, *disks.first.secrets]
+    disks.save(directory.keep_secrets, secrets)
+    if has_new_head:
+        disks.lose_head()
+        disks.started()
     directory.write_stored(disks.first)
-    assert disks.started().secrets == [NEW]
+    assert disks.started().secrets == secrets
 
 
 def test_start_waits_for_the_machines_that_have_the_missing_shares(disks, monkeypatch):

@@ -46,9 +46,8 @@ def test_only_a_pod_that_brought_its_data_does_not_wait_for_absent_pods():
     model.reports["n1"] = {"had_data": True, "doubted": 16, "checks_disk": True}
     assert verdict(model, "n1").is_ready and verdict(model, "n1").problem
     assert not any(verdict(model, *here).is_ready for here in ([], ["n2"], ["n3"], ["n1", "n2"]))
-    for report in ({"exact": {"without_votes": 1}}, {"drain": {"left_s": 1}}):
-        model.reports["n1"] = {"had_data": True, **report}
-        assert not verdict(model, "n1").is_ready
+    model.reports["n1"] |= {"drain": {"left_s": 1}}
+    assert not verdict(model, "n1").is_ready
 
 
 def test_no_pod_waits_for_a_node_that_an_operator_has_drained():

@@ -72,9 +72,10 @@ def test_without_a_spare_a_reboot_gets_its_time_and_the_cluster_later_regains_it
     assert model.used == "m1 m2 m3 m5"
 
 
-def test_spare_leaves_again_if_the_disk_turns_up():
+@pytest.mark.parametrize("zone", ["z0", "other"])
+def test_spare_leaves_again_if_the_disk_turns_up(zone):
     model = keeping()
-    model.add("m4")
+    model.add("m4", zone)
     model.shut_down("m3")
     model.run(ROUND_S)
     assert "m4" in model.used
@@ -147,8 +148,6 @@ def test_another_spare_is_tried_if_the_disk_of_the_first_is_full():
     model.shut_down("m3")
     model.run(100)
     assert model.statuses()["n5"]["owned"] == 16
-    model.reports.clear()
-    model.run(100)
     assert model.used == "m1 m2 m5"
 
 
