@@ -104,7 +104,7 @@ class MintedKeys:
 
 def _marks(mint: Mint) -> list[Dot]:
     rows = zip(mint.put_ids, mint.values, mint.contexts, mint.ttls_ms, strict=True)
-    return [mark_of(row[0], stored_put_id(*row)) for row in rows]
+    return [mark_of(row[0], stored_put_id(*row), row[2] is not None) for row in rows]
 
 
 def _failure(row: int, code: int, w: int) -> Failure:

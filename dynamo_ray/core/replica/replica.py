@@ -351,7 +351,7 @@ class Replica:
         # A stand-in's version may be overwritten before any owner sees it. Only the mark can then
         # tell the owners that a retry of this put is outdated.
         if message.again or message.hint_for:
-            mark = mark_of(put_id, operation)
+            mark = mark_of(put_id, operation, context is not None)
             # Without the cleanup, a chain of puts would add one mark to its context with each put.
             state = normalize_marks(with_mark(minted.state, mark))
             delta = normalize_marks(with_mark(minted.delta, mark))
@@ -433,16 +433,9 @@ class Replica:
         here = decode(held)
         # A put in `self.puts` was not always overwritten: its copy may have left and come back.
         alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
-        incoming = decode(state)
-        there = {version.dot for version in incoming.versions}
+        there = {version.dot for version in decode(state).versions}
         gone = {one: decode_dot(dot) for one, dot in dots.items() if one not in alive}
-        outdated = {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
-        # If only such puts arrive, and they overwrite a value, hiding them would lose both.
-        arriving = {version.put_id for version in incoming.versions}
-        removed = (one for one in here.versions if one.put_id not in arriving)
-        if arriving - alive <= outdated and any(incoming.clock.covers(one.dot) for one in removed):
-            return set()
-        return outdated
+        return {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
 
     def _store(
         self,

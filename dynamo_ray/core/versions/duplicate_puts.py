@@ -7,17 +7,16 @@ rule one-event in docs/internals/invariants.md.
 
 # There are three kinds of mark:
 #
-#     seen        The put may have been minted more than once.
+#     seen        The put may have been minted more than once. It also says if it has a context.
 #     replaced    One of the put's versions was overwritten, so reads hide the others.
-#     shown       Cancels "replaced". It is added if reads would otherwise hide all of the key's
-#                 versions, which happens if two puts each overwrite one version of the other.
+#     shown       Cancels "replaced", where puts may each have overwritten a version of another.
 #
 # Hidden versions may thus be needed again, so they stay in the state until a write that has seen
 # them overwrites them.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.version import (
@@ -32,8 +31,8 @@ from dynamo_ray.core.versions.version import (
 
 # A mark is encoded as an entry of the version vector, so that older releases preserve it:
 #
-#     writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 255 (replaced) or
-#                   254 (shown)
+#     writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 1 (seen, with a
+#                   context), 255 (replaced) or 254 (shown)
 #     counter       the timestamp of the put id or of the version in ms, or 1 if it is unknown
 #
 # A mark is never used as the dot of a version. If it were, and a replaced put were minted again,
@@ -45,13 +44,14 @@ TIME_BYTES = 6
 MAX_IDLE_MARKS = 64
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)
+_SEEN_WITH_CONTEXT = b"\x01" * len(_SEEN)
 _REPLACED = b"\xff" * len(_SEEN)
 _SHOWN = b"\xfe" * len(_SEEN)
 # Older clients send put ids without a timestamp. A time outside this range is treated as very old.
 _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
-def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
+def mark_of(put_id: bytes, stored_id: bytes, has_context: bool = False) -> Dot:
     """Return a marker that says that a retry may have stored a put twice.
 
     The marker has the form of a vector clock entry, so that it can be kept in the key's clock:
@@ -59,7 +59,8 @@ def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
     - In place of a counter, it holds the timestamp from `put_id`, the id that the client sent.
     """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
-    return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
+    kind = _SEEN_WITH_CONTEXT if has_context else _SEEN
+    return Dot(MARK + stored_id + kind, time_ms if time_ms in _TIMES else 1)
 
 
 def is_mark(writer: bytes) -> bool:
@@ -126,6 +127,30 @@ def hidden_puts(state: State) -> set[bytes]:
     return set() if held <= replaced else held & replaced - shown_puts(state.clock)
 
 
+def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
+    """Return `merged`, the merge of the two `sides`, with no put hidden that may still be live."""
+    # In each side, every put that is not visible has a successor that is. If all visible puts of
+    # one side stay visible, then whatever the other side loses has a successor among them.
+    # Otherwise puts may have replaced each other in a circle. Only a put without a context can
+    # close one, because its versions may each replace something else.
+    if _REPLACED not in clock_of(merged):
+        return merged
+    state = decode(merged)
+    doubtful = hidden_puts(state) - _puts_with(_SEEN_WITH_CONTEXT, state.clock)
+    if not doubtful or any(_visible_puts(decode(one)) <= _visible_puts(state) for one in sides):
+        return merged
+    vector = {**state.clock.vector, **_shown_marks(doubtful, state.clock)}
+    return encode(State(Clock(vector, state.clock.beyond), state.versions))
+
+
+def _visible_puts(state: State) -> set[bytes]:
+    return {version.put_id for version in state.versions} - hidden_puts(state)
+
+
+def _shown_marks(puts: Iterable[bytes], clock: Clock) -> dict[bytes, int]:
+    return {MARK + put + _SHOWN: clock.vector[MARK + put + _REPLACED] for put in puts}
+
+
 def visible_state(state: bytes, now_ms: int) -> bytes:
     """Return a key's `state` with each value that clients must not see replaced by its hash.
 
@@ -156,7 +181,7 @@ def normalize_marks(state: bytes) -> bytes:
     held = {version.put_id for version in before.versions}
     vector = dict(before.clock.vector)
     if held and held <= replaced_puts(before.clock):
-        vector |= {MARK + put + _SHOWN: vector[MARK + put + _REPLACED] for put in held}
+        vector |= _shown_marks(held, before.clock)
     idle = [one for one in vector if is_mark(one) and one[_PUT_ID] not in held]
     for one in sorted(idle, key=lambda one: (vector[one], one))[:-MAX_IDLE_MARKS]:
         del vector[one]

@@ -22,6 +22,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     marked_puts,
     normalize_marks,
     replaced_puts,
+    with_doubtful_shown,
     with_replaced,
 )
 from dynamo_ray.core.versions.state_editing import (
@@ -109,7 +110,8 @@ def _merge_pieces(
     replaced = _replaced_puts([(a.clock, left), (b.clock, right)], kept, replaced_here)
     if replaced and (new := replaced - replaced_puts(clock)):
         after = with_replaced(after, new)
-    after = normalize_marks(after) if has_marks(after) else after
+    if has_marks(after):
+        after = with_doubtful_shown(normalize_marks(after), (held, other))
     return after, removed_versions({dot: left[dot] for dot in gone}, table)
 
 

@@ -1,8 +1,8 @@
 """Random histories of one key whose puts are minted twice, run on three real replicas.
 
 Mints, answers, copies and comparisons happen in random order, and some are lost. In the end all
-copies are equal, and a put is missing only if a later put replaced it. Readers see no replaced
-value and miss no live one, except in the rare cases listed in docs/internals/decisions.md.
+copies are equal, and a put is missing only if a later put replaced it. At no moment does a node
+hide a live value. It shows a replaced one only if puts without a context make that doubtful.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import product
 from random import Random
 
 import pytest
@@ -19,8 +20,8 @@ from dynamo_ray.core.messages.messages import Merge, Mint, Minted
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.duplicate_puts import hidden_puts, replaced_puts
-from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.duplicate_puts import hidden_puts, shown_puts
+from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.version import State, clock_of, decode
 from tests.core.histories import incarnation, node_id
 
@@ -51,7 +52,9 @@ class Put:
 class World:
     """Three owners of one key, and the puts of one random history."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, context_share: float = 0.5) -> None:
+        self.seed, self.context_share = seed, context_share
+        self.states: set[bytes] = set()
         self.rng = Random(seed)
         self.now_ms = NOW_MS
         settings = Settings(partitions=1)
@@ -75,6 +78,7 @@ class World:
                 self.compare(*self.rng.sample(self.nodes, 2))
             elif ready:
                 self.rng.choice(ready).pop(0)()
+            self.states.update(state for node in self.nodes for state in node.maps[0].values())
         for _ in range(4):
             for node in self.nodes:
                 for other in self.nodes:
@@ -86,7 +90,8 @@ class World:
         """Start a random put or delete, with or without a context, to be minted once or twice."""
         number = len(self.puts)
         held = self.rng.choice(self.nodes).maps[0].get(KEY)
-        context = clock_of(held) if held and self.rng.random() < 0.5 else None
+        context = CONCURRENT if self.context_share == 1 else None
+        context = clock_of(held) if held and self.rng.random() < self.context_share else context
         value = None if self.rng.random() < 0.2 else b"%d" % number
         id_ = self.now_ms.to_bytes(6, "big") + b"%010d" % number
         put = Put(Mint([KEY], [0], [value], [context], [id_], [0]))
@@ -160,27 +165,37 @@ def survives(put: Put, puts: list[Put], left: set[bytes]) -> bool:
     return False
 
 
-@pytest.mark.extended
-def test_puts_applied_at_two_nodes_lose_no_write_and_revive_no_overwritten_value() -> None:
-    repeated = hidden = 0
-    coincidences: set[int] = set()
-    for seed in HISTORIES:
-        world = World(seed)
-        state = world.play()
-        left, out_of_sight = {one.put_id for one in state.versions}, hidden_puts(state)
-        puts = [put for put in world.puts if put.dots]
+def visible(state: State) -> set[bytes]:
+    return {one.put_id for one in state.versions} - hidden_puts(state)
+
+
+def check(world: World) -> State:
+    """Play a history, assert that its results are right, and return its last state."""
+    last = world.play()
+    puts = [put for put in world.puts if put.dots]
+    for state in (*map(decode, world.states), last):
         for put in puts:
-            assert survives(put, puts, left), f"history {seed} lost {put.mint.values}"
-            if not survives(put, puts, left - out_of_sight):
-                coincidences.add(seed)
-        # Puts that replaced each other all stay visible.
-        standing = [put for put in puts if put.id in left - replaced_puts(state.clock)]
-        for later in standing:
-            for put in puts:
-                is_replaced = later.context and any(map(later.context.covers, put.dots))
-                if is_replaced and put.id in left - out_of_sight:
-                    coincidences.add(seed)
-        repeated += sum(len(put.dots) > 1 for put in puts)
-        hidden += bool(out_of_sight)
-    assert len(coincidences) <= len(HISTORIES) / 100
-    assert repeated > len(HISTORIES) / 2 and hidden > len(HISTORIES) / 50
+            if state is last or any(map(state.clock.covers, put.dots)):
+                assert survives(put, puts, visible(state)), f"{world.seed} hides a live value"
+    doubtful = shown_puts(last.clock)
+    assert world.context_share < 1 or not doubtful, f"{world.seed} doubts a put with a context"
+    standing = [put for put in puts if put.id in visible(last) - doubtful]
+    for put, later in product(standing, repeat=2):
+        is_replaced = later.context and any(map(later.context.covers, put.dots))
+        assert not is_replaced, f"{world.seed} shows a replaced value"
+    return last
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("context_share", [0, 0.5, 1])
+def test_puts_applied_at_two_nodes_lose_no_write_and_revive_no_overwritten_value(context_share):
+    states = [check(World(seed, context_share)) for seed in HISTORIES]
+    assert sum(bool(hidden_puts(one)) for one in states) > len(HISTORIES) / 50
+
+
+@pytest.mark.parametrize("seed", [554, 797])
+def test_live_value_is_hidden_unless_doubtful_puts_are_shown(seed, monkeypatch):
+    check(World(seed))
+    monkeypatch.setattr("dynamo_ray.core.versions.merge.with_doubtful_shown", lambda one, _: one)
+    with pytest.raises(AssertionError, match="hides a live value"):
+        check(World(seed))
