@@ -1,7 +1,7 @@
 """The file that gives each machine's disk a unique name, in a `--spread` cluster. Needs no Ray.
 
 The file is in the cluster's data directory, beside the nodes' directories, so it moves with the
-data. A name is partly random, so an empty disk never gets the name of a lost one.
+data. A name depends on the Ray node and the device, so a new disk never gets that of a lost one.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import re
 import socket
 from contextlib import suppress
+from hashlib import blake2b
 from pathlib import Path
 
 from dynamo_ray.core.membership.machines import Disk
@@ -60,8 +61,10 @@ def name_prefix(host: str) -> str:
     return re.sub("[^A-Za-z0-9]+", "-", host.partition(".")[0])[:40].strip("-")
 
 
-def new_name(host: str) -> str:
-    return f"{name_prefix(host) or 'm'}-{os.urandom(4).hex()}"
+def new_name(host: str, ray_node: str, disk: Disk) -> str:
+    # A command and a coordinator may name a disk at the same time, and must then agree.
+    suffix = blake2b(f"{ray_node}/{disk.identity}".encode(), digest_size=4).hexdigest()
+    return f"{name_prefix(host) or 'm'}-{suffix}"
 
 
 def delete_name(folder: Path) -> None:

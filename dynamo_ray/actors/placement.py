@@ -143,7 +143,8 @@ def spread_machines(
     disks = {one.disk.identity: one for one in unnamed if only is None or one.id in only}
     new = []
     for one in disks.values():
-        machine = machine_from(disk_names.new_name(hosts.get(one.id, "")), one.labels, one.address)
+        name = disk_names.new_name(hosts.get(one.id, ""), one.id, one.disk)
+        machine = machine_from(name, one.labels, one.address)
         new.append(replace(machine, cores=one.disk.cores, ray_nodes=(one.id,), is_new=True))
     _planned[folder] = new
     return interleave_zones([*named_disks(folder), *new])
