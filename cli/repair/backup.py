@@ -76,10 +76,7 @@ async def create(
         render.show(backup_in(without_secrets(uri), result.name))
         if without_secrets(uri) != uri:
             render.log(NO_SECRETS, "yellow")
-    missing = result.origin.missing
     render.log(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
-    if missing:
-        render.log(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
     if result.exact_lost:
         lost = f"{len(result.exact_lost):,} partitions"
         why = "most of their owners lost them or are down"

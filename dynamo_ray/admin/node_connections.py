@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
-from dynamo_ray.core.membership.membership import View, view_from
+from dynamo_ray.core.membership.membership import MemberRecord, View, view_from
+from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -20,8 +21,10 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.options import Options
 
 ANSWER_S = 5.0
+COORDINATOR_S = 1.0  # gossip tells the nodes within this time anyway
 RECONNECT_S = 5.0
 
 
@@ -52,6 +55,8 @@ class NodeConnections:
 
     async def discover(self) -> None:
         """Connect to all nodes and merge their views, repeating until no new node is discovered."""
+        # A coordinator may already use a new node that no other node has heard of.
+        await asyncio.gather(*map(self._learn_from, serving(self.placement.view)))
         visited: set[bytes] = set()
         while new := [one.node for one in self.ring.members if one.node not in visited]:
             visited.update(new)
@@ -60,9 +65,18 @@ class NodeConnections:
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
         for reply in (await self.ask_all(nodes, VIEW)).values():
-            if reply is not None and reply[0] == VIEWED:
-                with suppress(TypeError, ValueError, IndexError):
-                    self._placement = self._placement.learn(view_from(reply[1][0]))
+            self._on_view(reply)
+
+    async def _learn_from(self, coordinator: MemberRecord) -> None:
+        address, options = (coordinator.host, coordinator.port), Options(connect_s=COORDINATOR_S)
+        with suppress(WireError, CallError):
+            with closing(await connect(*address, self._credentials, options=options)) as connection:
+                self._on_view(await connection.request(VIEW, (), COORDINATOR_S))
+
+    def _on_view(self, reply: tuple[int, list[Any]] | None) -> None:
+        if reply is not None and reply[0] == VIEWED:
+            with suppress(TypeError, ValueError, IndexError):
+                self._placement = self._placement.learn(view_from(reply[1][0]))
 
     async def reach(self, nodes: Sequence[bytes]) -> None:
         if self._connections.keys() >= set(nodes):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from typing import Any
@@ -30,13 +31,15 @@ from dynamo_ray.wire.keys import Credentials
 
 # The error codes with which a node of an older release rejects an unknown kind of request.
 UNSUPPORTED = (Code.FORBIDDEN, Code.BAD_REQUEST)
+_log = logging.getLogger("dynamo_ray.client")
 
 
 class Reader:
     """Reads partitions directly from all reachable storage nodes, and merges their copies.
 
     The result includes every write that W nodes acknowledged before the reader was opened. If W or
-    more nodes fail to answer, such a write could be missing, so UnavailableError is raised.
+    more nodes fail to answer, such a write could be missing, so UnavailableError is raised. Fewer
+    cause a warning, because a lost disk or `w=1` may have left a write with only one copy.
     """
 
     # The guarantee holds even if slots move meanwhile. An owner and its stand-in count as one node.
@@ -48,6 +51,7 @@ class Reader:
         self.config = config
         self._is_backup = is_backup
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
+        self._warned: set[bytes] = set()
         self._nodes = nodes
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
@@ -144,6 +148,13 @@ class Reader:
                 f" with fewer than {needed}, a write acknowledged by {w} may be missing"
             )
             raise UnavailableError(needed, answered, text)
+        if new := done.missing - self._warned:
+            self._warned |= new
+            _log.warning(
+                "not all data of %s was read, so the result may lack writes that were made with a"
+                " lower w or have lost a copy; repeat this when the cluster is healthy",
+                ", ".join(one.name for one in self.members if one.node in new),
+            )
 
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes

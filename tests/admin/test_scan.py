@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -13,6 +15,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.scan import Reader, open_reader
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.replica import pages
 from dynamo_ray.core.scan.partition_scan import Page, RequestPage
@@ -74,6 +77,43 @@ def test_partition_scan_tolerates_one_dead_replica_but_fails_with_two(tmp_path: 
             with pytest.raises(UnavailableError, match=r"3 of 5 nodes .* fewer than 4") as caught:
                 await read_all(cluster)
             assert (caught.value.required, caught.value.alive) == (4, 3)
+
+    run(scenario())
+
+
+def test_scan_that_misses_a_write_after_a_lost_disk_says_so(tmp_path, caplog):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
+            client = await cluster.connect()
+            first, *others = cluster.owners_of(b"k")
+            [stand_in] = cluster.nodes.keys() - {first, *others}
+            assert not await read_all(cluster) and "may lack writes" not in caplog.text
+            for name in others:
+                await cluster.kill_node(name)
+            await client.put("k", b"v")
+            for name in (first, stand_in):
+                await cluster.kill_node(name)
+            shutil.rmtree(tmp_path / stand_in)
+            for name in (*others, stand_in):
+                await cluster.start_node(name, first_start=False)
+            await asyncio.sleep(15)
+            assert not await read_all(cluster)
+            assert caplog.text.count(f"not all data of {first} was read") == 1
+
+    run(scenario())
+
+
+def test_scan_includes_a_node_that_only_a_coordinator_knows(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
+            client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
+            new = replace(cluster.nodes["n1"].record, member=b"new node", name="n9")
+            for node in cluster.nodes.values():
+                node.learn = lambda *_, **__: None
+            coordinator.learn(View().with_records([new]))
+            async with open_reader(client.session, cluster.credentials) as reader:
+                await all_of(reader)
+                assert reader.missing == {b"new node"}
 
     run(scenario())
 
