@@ -51,6 +51,12 @@ NOT_SAVED = Refused(
 BAD_REPORT = Refused(
     Code.BAD_REQUEST, "the bookmarks are malformed or not from a member; check the sender's release"
 )
+UNCHECKED = (
+    "serves without knowing whether its disk is an old copy, because {}; if it is one, stop the"
+    " node and start it with an empty directory"
+)
+BAD_FILE = UNCHECKED.format("its file BOOKMARKS was damaged")
+UNHEARD = UNCHECKED.format("it has not reached all other nodes")
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -105,6 +111,8 @@ class DiskCheckDriver:
         """Save where the logs end. Call this before anything is appended to them."""
         if self._storage.verdict is not None:
             _log.warning("this node %s", _describe(self._storage.verdict))
+        elif self._storage.has_bad_bookmarks:
+            _log.warning("this node %s", BAD_FILE)
         self.on_view()
         await self._save()
 
@@ -161,6 +169,8 @@ class DiskCheckDriver:
         if (self.may_serve, self.unheard) != (check.may_serve, unheard):
             has_switched = self.may_serve != check.may_serve
             self.may_serve, self.unheard = check.may_serve, unheard
+            if has_switched and self.may_serve and unheard:
+                _log.warning("this node %s", UNHEARD)
             self._on_change(has_switched)
         if self._bookmark() is not None:
             for node in [node for node, told in self._told.items() if told is None]:
@@ -325,6 +335,8 @@ class DiskCheckDriver:
             return [f"{me} waits for {names} to check its disk; start or replace them if down"]
         if verdict is not None and monotonic_ms() - self._began_ms < NOTICE_MS:
             return [f"{me} {_describe(verdict)}"]
+        if self._storage.has_bad_bookmarks and monotonic_ms() - self._began_ms < NOTICE_MS:
+            return [f"{me} {BAD_FILE}"]
         return []
 
 

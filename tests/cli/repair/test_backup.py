@@ -178,7 +178,7 @@ def test_ctrl_c_cancels_a_restore_that_was_started_through_the_python_api() -> N
 
 
 def test_backup_commands_report_down_nodes_and_damaged_files(
-    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any, monkeypatch: pytest.MonkeyPatch
+    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any, monkeypatch, caplog
 ) -> None:
     monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.1)
     inside("fragile", fragile)
@@ -189,7 +189,7 @@ def test_backup_commands_report_down_nodes_and_damaged_files(
     where = place / created["name"]
     fragile.run(fragile.cluster.kill_node("n1"))
     again = dr("backup", "create", str(place))
-    assert again.code == 0 and "not all data of n1 was read" in again.err
+    assert again.code == 0 and "not all data of n1 was read" in caplog.text
     done = dr("backup", "restore", str(where), "--yes")
     assert done.code == 9 and "n1 did not accept all restored copies" in done.err
     fragile.run(fragile.cluster.kill_node("n2"))
