@@ -18,7 +18,7 @@ from typing import NamedTuple
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from ..exits import CommandError, UsageError
-from .csv_dump import EXACT_HEADER, HEADER, dump_row
+from .csv_dump import FORMAT, dump_row, field_of, header_of, is_header
 from .inputs import TextSource
 from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
 from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, RowTooLongError, TextReader
@@ -123,6 +123,10 @@ class RowReader:
             self.fault += f", or {self._never_closed()}"
         return []
 
+    @property
+    def has_line_end(self) -> bool:
+        return self._row[-1].endswith(("\r", "\n"))
+
     def _track_lines(self, lines: Iterator[str]) -> Iterator[str]:
         for line in lines:
             self.last += 1
@@ -154,6 +158,7 @@ class CsvSource(TextSource):
     ) -> None:
         super().__init__(text, columns, bounds)
         self.header: list[str] = []
+        self._dump_heads: list[str] = []  # the columns of the previous row of a dump
         # In a table of text, a partition column is text, too.
         partition = {
             name: one if one is None else str(one) for name, one in columns.partition.items()
@@ -161,17 +166,20 @@ class CsvSource(TextSource):
         self._columns = replace(columns, partition=partition)
         self._default_delimiter = usual
         self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
-        self._converter = Converter(columns, bounds, self.notes, text.undecodable, text.keeps_bytes)
+        self._converter = Converter(
+            self._columns, bounds, self.notes, text.undecodable, text.keeps_bytes
+        )
 
     def __iter__(self) -> Iterator[BulkInput]:
-        csv.field_size_limit(self._bounds.value_bytes)
+        csv.field_size_limit(self._text.max_line)  # in a dump, base64 is longer than its value
         reader, last = None, None
         try:
             try:
                 reader, heads = self._open()
             except RowTooLongError as error:
                 raise UsageError(f"the CSV header cannot be read: {error}") from error
-            for cells in reader:
+            for cells in chain([reader.header] if self._lacks_header(reader) else [], reader):
+                is_dump = self._converter.columns.is_dump
                 if reader.fault:
                     lines = f"line {reader.first}"
                     if not reader.has_end:
@@ -179,6 +187,11 @@ class CsvSource(TextSource):
                     elif reader.first < reader.last and not reader.fault.startswith(NEVER_CLOSED):
                         lines = f"lines {reader.first} to {reader.last}"
                     yield Refusal(lines, reader.fault)
+                elif is_dump and (cells == self.header or is_header(cells)):
+                    heads = list(map(field_of, cells))
+                    self._converter.begin_dump()
+                elif is_dump and any(map(str.strip, cells)):
+                    yield self._dump_item(reader, heads, cells)
                 elif any(cells) and (len(cells) > 1 or cells[0].strip() or len(heads) == 1):
                     if cells == reader.header and len(cells) > 1:
                         self.notes[SECOND_HEADER] += 1
@@ -187,14 +200,30 @@ class CsvSource(TextSource):
                     item = self._item(f"line {reader.last}", heads, cells)
                     last = (item.key, cells) if isinstance(item, Item) else None
                     yield item
-            if last and not self._converter.columns.is_dump:
-                if TOTAL.fullmatch(next(filter(None, last[1]))):
-                    self.notes[TOTALS.format(last[0].decode(errors="replace"))] = 0
+            if last and TOTAL.fullmatch(next(filter(None, last[1]))):
+                self.notes[TOTALS.format(last[0].decode(errors="replace"))] = 0
         except READ_ERRORS as error:
             line = reader.last + 1 if reader else 1
             yield Refusal(f"lines from {line} on", f"cannot be read: {error}")
         finally:
             self._text.close()
+
+    def _dump_item(self, reader: RowReader, heads: list[str], cells: list[str]) -> BulkInput:
+        # After `cat` and `sort`, a row may stand under the header of another dump.
+        is_complete = reader.has_line_end or cells[-1] == FORMAT
+        mark = dict(zip(heads, cells, strict=False)).get("format", "")
+        has_apostrophe = any(cell[:1] == "'" for cell in cells[:2])
+        if not is_complete and heads[-1] == "format" and has_apostrophe:
+            return Refusal(f"line {reader.last}", "the row is cut off; copy the dump again")
+        if is_complete and mark != FORMAT and (len(cells) != len(heads) or FORMAT in cells[6:]):
+            heads = header_of(cells) or heads
+        if heads is not self._dump_heads:
+            self._dump_heads = heads
+            self._converter.columns = self._converter.columns_for({*heads})
+        return self._item(f"line {reader.last}", heads, cells)
+
+    def _lacks_header(self, reader: RowReader) -> bool:
+        return self._columns.are_usual and header_of(reader.header) is not None
 
     def _item(self, where: str, heads: list[str], cells: list[str]) -> BulkInput:
         if len(cells) != len(heads):
@@ -203,7 +232,7 @@ class CsvSource(TextSource):
                 return Refusal(where, f"expected {len(heads)} columns, found {len(cells)}")
             cells = [*cells, *[""] * len(heads)][: len(heads)]
         row = dict(zip(heads, cells, strict=True))
-        if self._converter.columns.is_dump:
+        if self._converter.columns.is_dump or row.get("format") == FORMAT:
             return self._converter.item(where, dump_row(row))
         if "" not in row:
             return self._converter.item(where, row)
@@ -237,6 +266,9 @@ class CsvSource(TextSource):
         if not self._has_columns(reader):
             self._search(again, reader.last, skipped)
         columns, heads, dialect = self._columns, reader.header, reader.dialect
+        if columns.are_usual and (lost := header_of(heads)):
+            self._converter.columns = self._converter.columns_for({*lost})
+            return RowReader(chain(buffered, lines), self._text, dialect, skipped), lost
         self.header = heads
         try:
             found = columns.resolve(heads)
@@ -260,9 +292,12 @@ class CsvSource(TextSource):
             heads = [head.strip() for head in heads]
         heads = [head if head.strip() else "" for head in heads]
         columns.check_unique(heads)
-        if heads in (HEADER, EXACT_HEADER):
-            columns = columns.of_dump(heads == EXACT_HEADER)
-            csv.field_size_limit(self._text.max_line)  # base64 is longer than its value
+        folded = list(map(field_of, heads))
+        columns = self._converter.columns_for({*folded})
+        if columns.is_dump:
+            heads = folded
+        else:
+            csv.field_size_limit(self._bounds.value_bytes)
         self._converter.columns = columns.resolve(heads)
         return reader, heads
 
@@ -301,14 +336,14 @@ class CsvSource(TextSource):
         try:
             self._columns.resolve(reader.header)
         except CommandError:
-            return False
+            return self._lacks_header(reader)
         return True
 
     def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
         # If the header is further down in the file, tell the user how to skip the lines above it.
         for _ in range(ROWS_SEARCHED):
             reader = self._reader(partial(lines, at))
-            if self._has_columns(reader):
+            if self._has_columns(reader) and not self._lacks_header(reader):
                 options = {"--format": "tsv" if self._default_delimiter == "\t" else "csv"}
                 if self._dialect:
                     delimiter, is_spaced = self._dialect

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -24,6 +23,7 @@ from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
 from ..options import EXACT, JSON, Target, flag, key_bytes, option, required
 from .csv_dump import CsvSink
+from .output_file import replacing
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
@@ -97,9 +97,8 @@ async def dump(
     with either its old or its new value. A key with several concurrent values gets one row per
     value. A shared set, dict or flag gets one row.
 
-    By default, only ordinary (eventually consistent) keys are dumped, without their expiry times.
-    With --exact, only exact (linearizable) keys are dumped, with their version numbers and expiry
-    times.
+    By default, only ordinary (eventually consistent) keys are dumped. With --exact, only exact
+    (linearizable) keys are dumped, with their version numbers. Both keep their expiry times.
     """
     if "://" in file:
         raise UsageError(
@@ -148,8 +147,7 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
         yield NdJsonSink(sys.stdout.buffer, exact)
         return
     # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
+    with replacing(path) as temporary:
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
@@ -157,9 +155,6 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
         else:
             with temporary.open("wb") as file:
                 yield (CsvSink if path.suffix == ".csv" else NdJsonSink)(file, exact)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 async def _write_dump(
@@ -221,20 +216,26 @@ async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator
 
 
 def _table(page: partition_scan.Rows, value_bytes: int) -> Table:
+    from dynamo_ray.client.results import Found
     from dynamo_ray.codecs.add_ons import SHARED
     from dynamo_ray.core.versions.columns import Shape, rows_with
+    from dynamo_ray.core.versions.version import never_expires
     from dynamo_ray.native.columns import shapes_of, values_of
 
     now_ms = time.time_ns() // 1_000_000
     shapes = shapes_of(page.states, now_ms, SHARED.magic)
     is_live = list(map(Shape.LIVE.__eq__, shapes))
-    values, times_ms = values_of(list(compress(page.states, is_live)))
+    states = list(compress(page.states, is_live))
+    values, times_ms = values_of(states)
     table: Table = {
         "key": list(compress(page.keys, is_live)),
         "value": values,
         "sibling": [0] * len(values),
         "siblings": [1] * len(values),
         "wall_ms": times_ms,
+        "expiry_ms": [
+            0 if never_expires(x) else Found(x, b"", degraded=False).expiry_ms for x in states
+        ],
         "contents": [""] * len(values),
     }
     for hard in reversed(rows_with(Shape.HARD, shapes)):
@@ -248,6 +249,8 @@ def _table(page: partition_scan.Rows, value_bytes: int) -> Table:
 def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tuple[Any, ...]]:
     from dynamo_ray.client.results import shown_at
     from dynamo_ray.codecs.add_ons import SHARED
+    from dynamo_ray.core.versions.duplicate_puts import visible_state
+    from dynamo_ray.core.versions.version import Kind, decode
 
     # A shared value that has outgrown the limit keeps its siblings, or `load` would refuse it.
     siblings, contents = shown_at(state, now_ms, value_bytes), ""
@@ -256,8 +259,24 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
         # With longer contents, the line could exceed what `load` reads.
         if shown.type_name and len(shown.text) <= 2 * value_bytes:
             contents = json_text(shown.contents)
+    live = [one for one in decode(visible_state(state, now_ms)).versions if one.kind == Kind.VALUE]
+
+    def expiry_ms(value: bytes) -> int:
+        # One row stands for all equal values, or for all states of a shared value.
+        is_part = SHARED.matches if SHARED.matches(value) else value.__eq__
+        expiries = [one.expiry_ms for one in live if is_part(one.payload)]
+        return 0 if 0 in expiries else max(expiries, default=0)
+
     return [
-        (key, sibling.value, position, len(siblings), sibling.wall_ms, contents)
+        (
+            key,
+            sibling.value,
+            position,
+            len(siblings),
+            sibling.wall_ms,
+            expiry_ms(sibling.value),
+            contents,
+        )
         for position, sibling in enumerate(siblings)
     ]
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from ..exits import CommandError, UsageError
 from .compression import plain_extension
+from .csv_dump import begins_dump
 from .csv_rows import CsvSource
 from .inputs import FORMATS, InputFormat, Source
 from .items import Columns, SizeLimits
@@ -57,6 +58,8 @@ def _format_of(opened: InputFile, name: str) -> str | None:
         return FORMATS[name]
     if opened.head.startswith(PARQUET):
         return "parquet"
+    if begins_dump(opened.head):
+        return "csv"
     if opened.head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"["):
         return "json"
     check_text(opened)

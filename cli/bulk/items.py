@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from itertools import count
 from typing import Any
 from unicodedata import normalize
 
-from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
-from dynamo_ray.rows.encoding import DECOMPOSED, UNUSUAL_KEYS, RowEncoder
+from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder
 
 from ..exits import UsageError
+from .dump_rows import DumpError, Origin, dump_item, origin_of
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
 LONE_SURROGATE = "half a character (an unpaired surrogate), probably from truncated text"
 NAMELESS = "cells in columns without a name are left out"
 EXPIRED = "left out because they have expired"
+PAIRS = "each whole row is stored as JSON; to store only its `value`, pass --value value"
+ONLY_VALUES = "to load each row's `value`, pass --value value"
+DOUBTFUL = (
+    f"this looks like a dump whose fields were changed; {ONLY_VALUES} (and --exact for exact "
+    "keys); to store whole rows as JSON, pass --key key"
+)
+OTHER_ROWS = f"the input has rows of a dump and other rows; load them separately, or, {ONLY_VALUES}"
+_DUMPS = count(1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +68,21 @@ class Columns:
     def keys(self) -> tuple[str, ...]:
         return (self.key or "key", *self.more_keys)
 
+    @property
+    def are_usual(self) -> bool:
+        return self.keys == ("key",) and self.value in (None, "value")
+
     def of_dump(self, has_exact_keys: bool) -> Columns:
         """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
 
         Raises UsageError if the file holds linearizable keys but the user did not pass --exact.
         """
         if has_exact_keys and not self.exact:
-            raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
-        is_usual = self.keys == ("key",) and self.value in (None, "value")
-        return replace(self, key="key", value="value", is_dump=True) if is_usual else self
+            raise DumpError(
+                "this is a dump of exact keys; add --exact to the `load` command, and load any "
+                "dump of ordinary keys separately"
+            )
+        return replace(self, key="key", value="value", is_dump=True) if self.are_usual else self
 
     def resolve(self, names: Sequence[str], has_paths: bool = False) -> Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
@@ -153,11 +168,43 @@ class Converter:
         self.columns, self._bounds, self._notes = columns, bounds, notes
         self._undecodable = undecodable
         self._encoder = RowEncoder("add one, or check --key and --value", keeps_bytes)
+        self._asked = columns
+        self._of_dump: Columns | None = None
+        self._origin, self._dump = Origin.TABLE, next(_DUMPS)
+        self._has_whole_pairs = False
+
+    def begin_dump(self, has_exact_keys: bool = False) -> None:
+        """Take note of a dump's header."""
+        self._of_dump, self._dump = self._asked.of_dump(has_exact_keys), next(_DUMPS)
+
+    def columns_for(self, names: Set[str]) -> Columns:
+        """Return the columns to load from the next rows, which have the fields `names`.
+
+        Raises DumpError if it is unclear whether those are rows of a dump.
+        """
+        asked = self._asked
+        if not asked.are_usual:
+            return asked
+        origin = self._origin = origin_of(names, asked.exact)
+        if origin in (Origin.ORDINARY, Origin.EXACT) or (origin is Origin.DOUBTFUL and asked.value):
+            self._of_dump = asked.of_dump(origin is Origin.EXACT)
+        if self._of_dump is not None:
+            is_other = origin is Origin.TABLE and "value" in names and not asked.value
+            if is_other or self._has_whole_pairs:
+                raise DumpError(OTHER_ROWS)
+            return self._of_dump
+        if origin is Origin.DOUBTFUL and not asked.key:
+            raise DumpError(DOUBTFUL)
+        if origin is Origin.PAIR and not asked.value:
+            self._has_whole_pairs = True
+            if not asked.key:
+                self._notes[PAIRS] = 0
+        return asked
 
     def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> BulkInput:
         """Convert an input row to the key-value Item that `load` should write.
 
-        Returns a Refusal (an error report) for an invalid row, or Omitted for an expired one.
+        Returns a Refusal (an error report) for an invalid row.
         `where` locates the row in error messages. `text` is the row's original JSON, if any.
         """
         columns = self.columns
@@ -170,7 +217,6 @@ class Converter:
                 value = self._encoder.cell(row, columns.value)
             else:
                 value = self._encoder.json(row).encode() if text is None else text
-            expiry_ms = int(row.get("expiry_ms") or 0) if columns.is_dump else 0
         except UnicodeEncodeError:
             return Refusal(where, f"the row contains {self._undecodable}")
         except (ValueError, TypeError) as error:
@@ -178,14 +224,16 @@ class Converter:
         if problem := self._bounds.problem(key, len(value)):
             return Refusal(where, problem)
         if self._encoder.notes:
+            if columns.is_dump and KEPT_BYTES in self._encoder.notes:
+                raise DumpError(f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}")
             if columns.is_dump:  # its keys are as they were meant
                 self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
             self._notes.update(self._encoder.notes)
-        if 0 < expiry_ms <= time.time_ns() // 1_000_000:
-            self._notes[EXPIRED] += 1
-            return Omitted(where)
-        is_beside = columns.is_dump and bool(row.get("sibling"))
-        return Item(self._bounds.prefix + key, value, is_beside, expiry_ms)
+        if not columns.is_dump:
+            return Item(self._bounds.prefix + key, value)
+        item = dump_item(where, row, self._bounds.prefix + key, value)
+        item.origin, item.dump = self._origin, self._dump
+        return item
 
     def _with_partition(
         self, row: dict[str, Any], text: bytes | None

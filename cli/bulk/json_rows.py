@@ -17,8 +17,9 @@ from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
 
 from ..exits import CommandError
+from .dump_rows import FIELDS, DumpError
 from .inputs import TextSource
-from .items import DUMP_SCHEMA, Columns, Converter, SizeLimits, is_name, printable
+from .items import DOUBTFUL, DUMP_SCHEMA, Columns, Converter, SizeLimits, is_name, printable
 from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, TextReader
 from .typed_json import (
     DYNAMODB,
@@ -60,6 +61,7 @@ class JsonSource(TextSource):
         self._converter = Converter(columns, bounds, self.notes)
         self._decoder = Decoder()
         self._has_rows = False
+        self._names: set[str] | None = None  # the fields of the previous row
         # Options such as a.b or a,b may be a field's name. The first row that is loaded decides.
         self._ambiguous = [x for x in (*columns.keys, columns.value) if x and {*x} & {*".,"}]
         self._are_names: dict[str, bool] = {}
@@ -159,11 +161,22 @@ class JsonSource(TextSource):
             yield Refusal(where, "the row is not a JSON object")
             return
         is_first, self._has_rows = not self._has_rows, True
-        if is_first and row.get("schema") == DUMP_SCHEMA:
-            self._columns = self._columns.of_dump(row.get("exact") is True)
+        if row.get("schema") == DUMP_SCHEMA:
+            self._converter.begin_dump(row.get("exact") is True)
+            self._names = None
             return
+        if row.keys() != self._names:
+            self._names = set(row)
+            self._columns = self._converter.columns_for(self._names)
+        if is_first and row.keys() >= {"key", "value"} and all(x is None for x in row.values()):
+            # This is what `jq '{key, value}'` makes of a dump's header.
+            if self._columns.value == "value":
+                return
+            if self._columns == Columns() and row.keys() <= FIELDS:
+                raise DumpError(DOUBTFUL)
+        may_have_types = not self._columns.is_dump and text.count("{") > 1
         try:
-            row, export = self._untyped(row, text) if text.count("{") > 1 else (row, "")
+            row, export = self._untyped(row, text) if may_have_types else (row, "")
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
             return

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
+from dynamo_ray.errors import BadRequestError, BatchError
 from dynamo_ray.profiles.files import load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing
 
@@ -143,6 +143,8 @@ async def load(
                         client: Any = connection.client
                         if writing.exact:
                             client = ExactWriter(client, writing.if_absent)
+                        else:
+                            client = bulk_write.ExpiryWriter(client)
                         client = KeyRecorder(client, written)
                         tally = await bulk_write.write_all(client, items, options, draw)
             except asyncio.CancelledError:
@@ -165,6 +167,7 @@ def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess) -> S
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
     from .part_files import open_source
+    from .whole_dump import WholeDump
 
     limits = connection.client.session.settings.limits
     bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
@@ -176,7 +179,7 @@ def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess) -> S
     source = open_source(path, form, columns, bounds)
     if len(keys) > 1:  # of a repeated option, users may expect only the last to count
         source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
-    return source
+    return WholeDump(source)
 
 
 def _column_name(name: str | None) -> str | None:
@@ -303,34 +306,28 @@ class ExactWriter:
         **_: Any,
     ) -> None:
         """Write the items as exact (linearizable) keys. Raises BatchError if some writes fail."""
+        from dynamo_ray.client.bulk_write import failures_of
+
         # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
         why = (
             "the dump has several concurrent values for this key, but an exact key can hold "
             "only one; load the dump without --exact to keep them all"
         )
         failures: dict[Any, Any] = {key: BadRequestError(why) for key in contexts}
-        expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
+        expiries = expiries_ms or {}
         expiring = [key for key in items if key in expiries and key not in failures]
         options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
         now_s = time.time()
         left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
         # A Redis client may have set a longer lifetime than a put accepts.
         left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
-        puts = [
-            self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
+        puts = {
+            key: self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
             for key in expiring
-        ]
+        }
         others: dict[str | bytes, bytes]
         others = {key: items[key] for key in items if key not in expiries and key not in failures}
         many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
-        # Each expiring value needs its own put for its TTL. The client still batches these puts.
-        results = await asyncio.gather(many, *puts, return_exceptions=True)
-        for key, result in zip([None, *expiring], results, strict=True):
-            if isinstance(result, BatchError):
-                failures |= result.failures
-            elif isinstance(result, DynamoError) and key is not None:
-                failures[key] = result
-            elif isinstance(result, BaseException):
-                raise result
+        failures |= await failures_of(many, puts)
         if failures:
             raise BatchError(failures)

@@ -30,6 +30,7 @@ PARQUET_ROWS = 256
 MAGIC = b"PAR1"
 CORRUPT = (pa.ArrowException, struct.error, ValueError, LookupError, *READ_ERRORS)
 LOST_INDEX = "the index {!r} is left out, because pandas recorded it for other rows than these"
+UNNAMED_INDEX = re.compile(r"__index_level_\d+__")  # as pandas stores it
 FORMAT_KEY, EXACT_KEY = b"dynamo_ray", b"dynamo_ray.exact"
 SCHEMA = pa.schema(
     [
@@ -38,6 +39,7 @@ SCHEMA = pa.schema(
         pa.field("sibling", pa.int32(), nullable=False),
         pa.field("siblings", pa.int32(), nullable=False),
         pa.field("wall_ms", pa.int64(), nullable=False),
+        pa.field("expiry_ms", pa.int64(), nullable=False),
     ],
     metadata={FORMAT_KEY: DUMP_SCHEMA.encode()},
 )
@@ -97,13 +99,15 @@ class ParquetSource(Source):
         if writer.is_malformed:
             self.notes[UNREADABLE] = 0
         columns.check_unique(names)
+        self._converter = Converter(columns, bounds, self.notes)
         if metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode():
-            columns = columns.of_dump(EXACT_KEY in metadata)
+            self._converter.begin_dump(EXACT_KEY in metadata)
+        columns = self._converter.columns_for({x for x in names if not UNNAMED_INDEX.fullmatch(x)})
         self._index = self._range_index(writer, names, columns)
         partition = {n: writer.partition_value(n, one) for n, one in columns.partition.items()}
         columns = replace(columns, partition=partition)
         columns = columns.resolve([*names, *self._index], has_paths=True)
-        self._converter = Converter(columns, bounds, self.notes)
+        self._converter.columns = columns
         self._readers: dict[str, ColumnReader] = {}
         self._int96: list[str] = []  # the columns that contain INT96 times
         for field, leaves in self._leaves(writer):
@@ -195,11 +199,10 @@ def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | No
 
 
 def _is_wanted(name: str, columns: Columns) -> bool:
-    # pandas stores an unnamed index as the column __index_level_N__.
-    if columns.value is None and name.strip() and not re.fullmatch(r"__index_level_\d+__", name):
+    if columns.value is None and name.strip() and not UNNAMED_INDEX.fullmatch(name):
         return True
     asked = [*columns.keys, *filter(None, [columns.value])]
-    asked += ["sibling", "expiry_ms"] * columns.is_dump
+    asked += ["sibling", "siblings", "expiry_ms"] * columns.is_dump
     return any(name in (one, f"{one}_base64") or one.startswith(f"{name}.") for one in asked)
 
 
@@ -217,6 +220,7 @@ class ParquetSink:
         self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
 
     def write(self, columns: dict[str, list[Any]]) -> None:
+        columns = {"expiry_ms": [0] * len(columns["key"])} | columns
         self._writer.write_table(pa.Table.from_pydict(columns, schema=self._schema))
 
     def close(self) -> None:

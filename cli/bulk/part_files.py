@@ -15,6 +15,7 @@ from dynamo_ray.uris import SCHEME
 
 from ..exits import CommandError, UsageError
 from .csv_rows import CsvSource
+from .dump_rows import DumpError
 from .formats import open_file
 from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
 from .inputs import FORMATS, FolderSource, InputFormat, Source, walk
@@ -126,6 +127,8 @@ class PartsSource(Source):
             if not size and name.suffix in NEVER_EMPTY:
                 yield Refusal(str(name), "the file has no bytes; copy or export it again")
             return
+        except DumpError:
+            raise
         except CommandError as error:
             yield Refusal(str(name), str(error))
         else:

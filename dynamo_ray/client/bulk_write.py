@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.errors import BatchError, ClusterFullError, DynamoError, OverloadedError
+from dynamo_ray.errors import (
+    BadRequestError,
+    BatchError,
+    ClusterFullError,
+    DynamoError,
+    OverloadedError,
+)
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import in_daemon_thread as in_daemon_thread
 
@@ -115,11 +129,11 @@ async def write_all(
 async def read_in_thread(items: Iterable[BulkInput]) -> AsyncIterator[list[BulkInput]]:
     """Yield the items in chunks, read in a thread so that slow input cannot block the loop."""
     source = iter(items)
-    while part := await in_daemon_thread(lambda: _read_chunk(source)):
+    while part := await in_daemon_thread(lambda: read_chunk(source)):
         yield part
 
 
-def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
+def read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
     part: list[BulkInput] = []
     size = 0
     for item in source:
@@ -128,6 +142,62 @@ def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
         if len(part) >= PART_ITEMS or size >= PART_BYTES:
             break
     return part
+
+
+class ExpiryWriter:
+    """A client wrapper whose `put_many` also takes an expiry time for each key."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+
+    async def put_many(
+        self,
+        items: Mapping[bytes, bytes],
+        *,
+        contexts: Mapping[bytes, bytes],
+        ttl_s: float | None,
+        w: int | None,
+        strict: bool,
+        timeout_s: float | None,
+        expiries_ms: Mapping[bytes, int] | None = None,
+    ) -> None:
+        from dynamo_ray.client.arguments import put_row
+        from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
+
+        client, expiries = self._client, expiries_ms or {}
+        options = client._options(client._put_options, "w", w, strict, timeout_s)
+
+        async def put(key: bytes) -> None:
+            row, now_ms = put_row(key, items[key], contexts.get(key), None), runtime.wall_ms()
+            expiry_ms = min(expiries[key], now_ms + TTL_MAX_MS)
+            try:
+                await client._write((*row[:-1], absolute_ttl(expiry_ms)), options)
+            except BadRequestError:  # older releases accept only a TTL
+                await client._write((*row[:-1], max(1, expiry_ms - now_ms)), options)
+
+        lasting = {key: value for key, value in items.items() if key not in expiries}
+        beside = {key: context for key, context in contexts.items() if key in lasting}
+        many = client.put_many(
+            lasting, contexts=beside, ttl_s=ttl_s, w=w, strict=strict, timeout_s=timeout_s
+        )
+        if failures := await failures_of(many, {key: put(key) for key in expiries}):
+            raise BatchError(failures)
+
+
+async def failures_of(
+    many: Awaitable[Any], puts: Mapping[bytes, Awaitable[Any]]
+) -> dict[Any, DynamoError]:
+    """Run a `put_many` and single puts, which the client batches. Return the errors by key."""
+    failures: dict[Any, DynamoError] = {}
+    results = await asyncio.gather(many, *puts.values(), return_exceptions=True)
+    for key, result in zip([None, *puts], results, strict=True):
+        if isinstance(result, BatchError):
+            failures |= result.failures
+        elif isinstance(result, DynamoError) and key is not None:
+            failures[key] = result
+        elif isinstance(result, BaseException):
+            raise result
+    return failures
 
 
 class _StuckError(Exception):
@@ -293,8 +363,9 @@ class _BulkWrite:
 
         options = self._options
         extra: dict[str, Any] = {}
-        if expiries := {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}:
-            extra["expiries_ms"] = expiries  # only the writer of exact keys gets such items
+        expiries = {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}
+        if expiries and not options.ttl_s:
+            extra["expiries_ms"] = expiries  # such items need a client like ExpiryWriter
         try:
             await self._client.put_many(
                 {key: item.value for key, item in items.items()},

@@ -26,4 +26,4 @@ def test_lines_are_in_order_and_lack_deleted_and_expired_keys(value: bytes) -> N
     rows = [f"{row['key']}{row['sibling']}" for row in map(json.loads, lines)]
     assert rows == "b0 b1 c0 e0 e1 f0 f1".split()
     row = {"key": "c", **named("value", value), "sibling": 0, "siblings": 1, "wall_ms": 5}
-    assert lines[2] == json_text(row)
+    assert lines[2] == json_text(row | {"expiry_ms": 2**60})

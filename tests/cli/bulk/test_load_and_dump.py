@@ -299,3 +299,38 @@ def test_interrupted_load_exits_130_and_prints_where_to_resume_a_file(
     if source == "file":
         passed = int(stderr.split("--skip ")[1])
         assert passed > 0 and dr("get", f"interrupted-{passed - 1}").code == 0
+
+
+@pytest.mark.parametrize("form", ["ndjson", "csv", "parquet"])
+def test_each_sibling_keeps_its_expiry_and_the_file_stays_private(
+    dr: Command, carts: Threaded, tmp_path: Path, form: str
+) -> None:
+    def expiries(prefix: str) -> dict[str, int]:
+        rows = dr("dump", "-", "--prefix", prefix).lines[1:]
+        return {row["value"]: row["expiry_ms"] for row in rows}
+
+    start, file, link = f"life-{form}:", tmp_path / "private", tmp_path / f"dump.{form}"
+    dr("put", start + "one", "login", "--ttl", "1000")
+    dr("put", start + "two", "kept")
+    dr("put", start + "two", "brief", "--ttl", "2000", "--concurrent")
+    before = expiries(start)
+    assert 0 == before["kept"] < before["login"] < before["brief"]
+    file.touch()
+    file.chmod(0o640)
+    link.symlink_to(file)
+    assert dr("dump", str(link), "--prefix", start, "--overwrite").code == 0
+    assert link.is_symlink() and file.stat().st_mode & 0o777 == 0o640
+    for _ in range(2):
+        assert dr("load", str(link), "--prefix", "copy:").code == 0
+        assert expiries("copy:" + start) == before
+    assert dr("load", str(link), "--ttl", "9000").code == 0
+    assert min(expiries(start).values()) > before["brief"]
+
+
+def test_exact_rows_at_the_end_of_a_long_dump_stop_the_load_before_any_write(
+    dr: Command, carts: Threaded
+) -> None:
+    row = b'{"key": "joined-%d", "value": "v", "sibling": 0, "siblings": 1, "wall_ms": 1}\n'
+    exact = b'{"key": "joined-0", "value": "5", "version": 1, "expiry_ms": 0}\n'
+    done = dr("load", "-", stdin=b"".join(row % n for n in range(5000)) + exact)
+    assert done.code == 2 and dr("get", "joined-0").code == 3

@@ -1,0 +1,110 @@
+"""Recognises the rows of a dump by their fields, because filters drop or move its header."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Set
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum, auto
+from typing import Any
+
+from dynamo_ray.client.bulk_write import Item
+from dynamo_ray.rows.encoding import Number, RowEncoder
+
+from ..exits import UsageError
+
+KEYS, VALUES = {"key", "key_base64"}, {"value", "value_base64"}
+ORDINARY_FIELDS, EXACT_FIELDS = {"sibling", "siblings", "wall_ms"}, {"version", "expiry_ms"}
+FIELDS = KEYS | VALUES | ORDINARY_FIELDS | EXACT_FIELDS | {"contents", "format", ""}
+IN_SECONDS = range(10**9, 10**10)  # the years 2001 to 2286
+
+
+class DumpError(UsageError):
+    """Raised if loading a dump would not give what it shows. It stops the whole load."""
+
+
+class Origin(Enum):
+    """What the names of a row's fields say about where it comes from."""
+
+    ORDINARY = auto()
+    EXACT = auto()
+    DOUBTFUL = auto()  # an edited dump, or a table that resembles one
+    PAIR = auto()  # a key and a value, as in many tables
+    TABLE = auto()
+
+
+class DumpItem(Item):
+    """An item from a dump, with what its row says about the other rows."""
+
+    origin = Origin.PAIR
+    sibling, siblings = 0, 1
+    dump = 0  # differs between dumps that were joined with their headers
+
+
+def origin_of(names: Set[str], exact: bool) -> Origin:
+    """Return the origin of a row with these fields. `exact` is whether --exact was given."""
+    ordinary = len(names & ORDINARY_FIELDS)
+    if names.isdisjoint(VALUES) and ordinary < len(ORDINARY_FIELDS):
+        return Origin.EXACT if names - KEYS == EXACT_FIELDS else Origin.TABLE
+    has_others = not names <= FIELDS
+    if ordinary >= (2 if has_others else 1):
+        return Origin.ORDINARY
+    if names >= EXACT_FIELDS:
+        return Origin.DOUBTFUL if has_others and not exact else Origin.EXACT
+    if has_others:
+        return Origin.TABLE
+    is_doubtful = "expiry_ms" in names or names >= KEYS | VALUES or (exact and "version" in names)
+    return Origin.DOUBTFUL if is_doubtful else Origin.PAIR
+
+
+def dump_item(where: str, row: dict[str, Any], key: bytes, value: bytes) -> DumpItem:
+    """Return the item for a dump's row. Raises DumpError if an edit has made the row ambiguous."""
+    for name in ("key", "value"):
+        if row.get(f"{name}_base64") and row.get(name) not in (None, ""):
+            raise DumpError(f"{where} has both {name} and {name}_base64; remove one of them")
+    if row.get("contents") not in (None, "") and _is_edited(row["contents"], value):
+        raise DumpError(
+            f"{where}: `contents` differs from the shared value in value_base64, which cannot be "
+            "edited in a dump; remove `contents`, and change the value after loading it"
+        )
+    sibling, expiry_ms = _number(where, row, "sibling"), _number(where, row, "expiry_ms")
+    if expiry_ms in IN_SECONDS:
+        raise DumpError(f"{where}: expiry_ms is {expiry_ms}, a time in seconds; multiply by 1000")
+    item = DumpItem(key, value, bool(sibling), expiry_ms)
+    item.sibling, item.siblings = sibling, max(sibling + 1, _number(where, row, "siblings"))
+    return item
+
+
+def _number(where: str, row: dict[str, Any], name: str) -> int:
+    cell = row.get(name) or 0
+    if type(cell) is int and 0 <= cell < 10**19:
+        return cell
+    text = cell.text if isinstance(cell, Number) else str(cell)
+    with suppress(ArithmeticError, ValueError):
+        number = Decimal(text)
+        if isinstance(cell, str) and number and int(number.as_tuple().exponent) > 0:
+            raise DumpError(
+                f"{where}: a spreadsheet has rounded {name} to {text}; open the original dump "
+                "with that column as text, or empty the column"
+            )
+        if 0 <= number < 10**19:
+            return int(number)
+    raise DumpError(f"{where}: {name} must be a number of 0 or more, not {text!r:.40}; correct it")
+
+
+def _is_edited(contents: Any, value: bytes) -> bool:
+    from dynamo_ray.resolvers import Sibling
+
+    from ..add_ons.shared import _shown
+
+    shown = _shown(Sibling(value, 0))
+    if not shown.type_name:
+        return False
+    try:
+        text = contents if isinstance(contents, str) else RowEncoder("").json(contents)
+        # jq rounds large integers, and a spreadsheet writes a flag in capitals.
+        seen = json.loads(text.lower() if text.isalpha() else text, parse_int=float)
+    except ValueError:
+        return True
+    return bool(seen != json.loads(json.dumps(shown.contents), parse_int=float))

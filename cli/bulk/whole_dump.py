@@ -1,0 +1,120 @@
+"""Reads a dump to its end before `load` writes any of it, and regroups its siblings."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import chain
+from tempfile import SpooledTemporaryFile
+from typing import Any
+
+import msgpack
+
+from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal, read_chunk
+
+from ..exits import CommandError, Exit
+from .dump_rows import DumpError, DumpItem, Origin
+from .inputs import Source
+from .items import EXPIRED
+
+IN_MEMORY_BYTES = 16 * 1024 * 1024
+MIXED = (
+    "the input joins dumps of ordinary and of exact keys; load them separately, the exact one "
+    "with --exact"
+)
+SOME_SIBLINGS = "keys that get only some of their dumped siblings, in place of all their values"
+
+
+@dataclass(slots=True)
+class _Siblings:
+    """The rows that have been loaded for a key with several values."""
+
+    dump: int
+    count: int
+    positions: set[int] = field(default_factory=set)
+    hashes: set[int] = field(default_factory=set)
+
+    def is_replaced_by(self, item: DumpItem) -> bool:
+        # A header alone proves nothing, because sorting may have put it between two siblings.
+        is_other = item.sibling in self.positions or item.siblings != self.count
+        return item.dump != self.dump and is_other
+
+
+class WholeDump(Source):
+    """A source that holds back the items of `source` from its first dumped row to its end."""
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(source.total)
+        self._source, self.notes = source, source.notes
+        self._share = 1.0  # of the items read, those that have been passed on
+        self._siblings: dict[bytes, _Siblings] = {}
+
+    @property
+    def done(self) -> float:
+        return self._source.done * self._share
+
+    def __iter__(self) -> Iterator[BulkInput]:
+        items = iter(self._source)
+        for first in items:
+            if isinstance(first, DumpItem):
+                for item in self._held_back(chain([first], items)):
+                    yield self._placed(item) if isinstance(item, DumpItem) else item
+            else:
+                yield first
+        if some := sum(len(one.positions) < one.count for one in self._siblings.values()):
+            self.notes[SOME_SIBLINGS] = some
+
+    def _held_back(self, items: Iterator[BulkInput]) -> Iterator[BulkInput]:
+        sizes, origins = list[int](), set[Origin]()
+        try:
+            with SpooledTemporaryFile(IN_MEMORY_BYTES) as file:
+                while chunk := read_chunk(items):
+                    origins.update(one.origin for one in chunk if isinstance(one, DumpItem))
+                    if origins >= {Origin.ORDINARY, Origin.EXACT}:
+                        raise DumpError(MIXED)
+                    rows = list(map(_as_row, chunk))
+                    sizes.append(file.write(msgpack.packb(rows, unicode_errors="surrogatepass")))
+                file.seek(0)
+                for done, size in enumerate(sizes, 1):
+                    self._share = done / len(sizes)
+                    rows = msgpack.unpackb(file.read(size), unicode_errors="surrogatepass")
+                    yield from map(_from_row, rows)
+        except OSError as error:
+            raise CommandError(
+                Exit.FAILED,
+                f"the dump cannot be kept in a temporary file while it is checked ({error}); set "
+                "TMPDIR to a folder with room for it",
+            ) from error
+
+    def _placed(self, item: DumpItem) -> BulkInput:
+        """Make a key's first row replace the stored values, whichever sibling that row is."""
+        if 0 < item.expiry_ms <= time.time_ns() // 1_000_000:
+            self.notes[EXPIRED] += 1
+            return Omitted(repr(item.key))
+        loaded = self._siblings.pop(item.key, None)
+        if item.siblings == 1:
+            return item
+        if loaded is None or loaded.is_replaced_by(item):
+            loaded = _Siblings(item.dump, item.siblings)
+        self._siblings[item.key] = loaded
+        loaded.positions.add(item.sibling)
+        if (code := hash((item.value, item.expiry_ms))) in loaded.hashes:
+            return Omitted(repr(item.key))
+        loaded.hashes.add(code)
+        return Item(item.key, item.value, len(loaded.hashes) > 1, item.expiry_ms)
+
+
+def _as_row(item: BulkInput) -> tuple[Any, ...]:
+    return (*item, item.sibling, item.siblings, item.dump) if isinstance(item, DumpItem) else item
+
+
+def _from_row(row: list[Any]) -> BulkInput:
+    if isinstance(row[0], str):
+        return Refusal(*row)
+    fields, more = row[: len(Item._fields)], row[len(Item._fields) :]
+    if not more:
+        return Item(*fields)
+    item = DumpItem(*fields)
+    item.sibling, item.siblings, item.dump = more
+    return item
