@@ -1,7 +1,7 @@
 """The `lock` command, which runs a command under a cluster-wide lock, like flock(1).
 
-The lock is a linearizable key with a TTL. If its renewal fails, the command is terminated before
-the lock can expire and pass to another process.
+The lock is a linearizable key with a TTL. If its renewal fails, the job is terminated before
+the lock can expire and pass to another process. See job.py and supervisor.py.
 """
 
 from __future__ import annotations
@@ -10,12 +10,11 @@ import asyncio
 import os
 import shutil
 import signal
-import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from dynamo_ray.errors import LockBusyError, LockLostError
+from dynamo_ray.errors import DynamoError, LockBusyError, LockLostError
 
 from .. import render
 from ..connect import connected
@@ -24,9 +23,11 @@ from ..options import TIMEOUT, Target, key_bytes, option, required
 from .exact import EXACT_KEY
 
 if TYPE_CHECKING:
+    from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.exact.locks import AsyncLock
 
-FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+GONE_S = 0.1  # between SIGTERM and SIGKILL if another process may already have the lock
+LINGER_S = 5.0  # after which the user is told why `lock` outlasts its command
 
 
 async def lock(
@@ -47,21 +48,29 @@ async def lock(
 ) -> None:
     """Run a command under a lock, as in `dynamo-ray lock nightly -- ./report`.
 
-    The lock is the exact (linearizable) key KEY. It is renewed while COMMAND runs, then released.
+    The lock is the exact (linearizable) key KEY. It is held until COMMAND and all processes that it
+    started have ended.
+
     The exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the
     exit code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
     from dynamo_ray.core.client.lock import Terms
 
-    if shutil.which(words[0]) is None:
+    if (path := shutil.which(words[0])) is None:
         raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
+    if os.getpid() == 1:  # it would ignore the signal while it waits, and then start the job
+        signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))
     name, code = render.quoted(key), 0
     async with connected(target) as (client, _):
         exact = client.with_options(timeout_s=min(timeout or client.timeout_s, ttl / 3)).exact
         held = exact.lock(key_bytes(key), ttl_s=ttl, wait_s=wait)
         try:
             async with held:
-                code = await _run(words, held, name, Terms(ttl, wait).notice_s)
+                gone = asyncio.create_task(_why_gone(client, key_bytes(key), held))
+                try:
+                    code = await _run(path, words, held, gone, name, Terms(ttl, wait).notice_s)
+                finally:
+                    gone.cancel()
         except LockBusyError as error:
             raise CommandError(
                 Exit.NOT_MET,
@@ -81,78 +90,81 @@ async def lock(
     raise SystemExit(code)
 
 
-async def _why_lost(held: AsyncLock) -> str:
-    """Wait until the lock is lost, and return the reason."""
+async def _why_gone(client: AsyncClient, key: bytes, held: AsyncLock) -> str:
+    """Wait until somebody deletes or overwrites the lock, which a renewal would notice late."""
+    version, own = held.version, held._driver.machine.value
+    while True:
+        with suppress(DynamoError):
+            found = await client.exact.wait(key, after=version)
+            if found.value is None:
+                return "it has expired, or was released by another process"
+            if found.value != own:
+                return f"it {_held_by(found.value)}"
+            version = found.version
+        await asyncio.sleep(GONE_S)
+
+
+def _why_lost(held: AsyncLock) -> str:
     try:
-        while True:
-            await held.wait_lost()
-            held.check()
+        held.check()
     except LockLostError as error:
         return f"it {_held_by(error.holder)}" if error.holder else error.reason
+    return "it could not be renewed in time"
 
 
-async def _run(argv: Sequence[str], held: AsyncLock, name: str, grace_s: float) -> int:
-    """Run a command under the lock, and return the command's exit code.
+async def _run(
+    path: str,
+    argv: Sequence[str],
+    held: AsyncLock,
+    gone: asyncio.Task[str],
+    name: str,
+    notice_s: float,
+) -> int:
+    """Run a job under the lock, and return its command's exit code.
 
-    If the lock is lost, kills the command within `grace_s` and raises CommandError.
+    If the lock is lost, kills the job within `notice_s` and raises CommandError.
     """
-    # On a terminal, the command stays in the foreground process group to get input and Ctrl-C.
-    # Otherwise it gets its own group, so that its children can be terminated with it.
-    has_group = not sys.stdin.isatty()
-    children: list[asyncio.subprocess.Process] = []
-    early: list[int] = []  # signals that came before the command was started
+    from .job import Job
+    from .supervisor import CHECK_S, now_s
 
-    def send(signum: int) -> None:
-        if not children:
-            early.append(signum)
-        for child in children:
-            with suppress(ProcessLookupError):
-                os.killpg(child.pid, signum) if has_group else child.send_signal(signum)
+    def extend() -> float:
+        expires_at = now_s() + held.left_s
+        kill_at = expires_at - notice_s / 3  # killing takes time, too
+        job.end_at(expires_at - notice_s, kill_at)
+        return kill_at
 
-    with _signals_forwarded(send, has_group):
-        children.append(await _spawn(argv, has_group))
-        for signum in early:
-            send(signum)
-        exited, lost = asyncio.create_task(children[0].wait()), asyncio.create_task(_why_lost(held))
-        await asyncio.wait({exited, lost}, return_when=asyncio.FIRST_COMPLETED)
-        if exited.done():
-            lost.cancel()
-            code = exited.result()
-            return 128 - code if code < 0 else code  # as a shell reports a signal
-        message = f"the lock {name} is lost: {lost.result()}"
-        render.log(f"{message}; terminating the command", "red")
-        send(signal.SIGTERM)
-        await asyncio.wait({exited}, timeout=min(grace_s, max(held.left_s, grace_s / 3)))
-        send(signal.SIGKILL)
-        await exited
+    job, cause = Job(), "its supervising process was killed"
+    kill_at, seen_at = extend(), now_s()
+    async with job.running(path, argv) as ended:
+        while held.is_held and not (ended.done() or gone.done() or "expired" in job.reports):
+            kill_at = extend()
+            if "exited" not in job.reports:
+                seen_at = now_s()
+            elif now_s() > seen_at + LINGER_S:
+                _log(f"the command has exited; holding {name} until its background processes end")
+                seen_at = float("inf")
+            await asyncio.wait({ended, gone}, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED)
+        if "failed" in job.reports:
+            raise UsageError(f"{argv[0]} cannot be run: {os.strerror(job.reports['failed'])}")
+        if "expired" in job.reports or not ended.done():
+            if gone.done() or held.left_s > notice_s:
+                kill_at = min(kill_at, now_s() + GONE_S)
+            job.end_at(0, kill_at)
+            cause = f"the lock {name} is lost: {gone.result() if gone.done() else _why_lost(held)}"
+            _log(f"{cause}; terminating the command", "red")
+            await asyncio.wait({ended}, timeout=max(0, kill_at - now_s()))
+        elif "ended" in job.reports:
+            return job.reports["exited"]
     raise CommandError(
         Exit.DEGRADED,
-        f"the command was terminated because {message}; check what {render.quoted(argv[0])} left "
+        f"the command was terminated because {cause}; check what {render.quoted(argv[0])} left "
         "unfinished before you run it again",
     )
 
 
-async def _spawn(argv: Sequence[str], has_group: bool) -> asyncio.subprocess.Process:
-    try:
-        return await asyncio.create_subprocess_exec(*argv, process_group=0 if has_group else None)
-    except OSError as error:
-        raise UsageError(f"{argv[0]} cannot be run: {error.strerror or error}") from error
-
-
-@contextmanager
-def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator[None]:
-    loop = asyncio.get_running_loop()
-    handled = [signum for signum in FORWARDED if signal.getsignal(signum) != signal.SIG_IGN]
-    for signum in handled:
-        if signum == signal.SIGINT and not has_group:
-            loop.add_signal_handler(signum, lambda: None)  # the terminal signals the command, too
-        else:
-            loop.add_signal_handler(signum, send, signum)
-    try:
-        yield
-    finally:
-        for signum in handled:
-            loop.remove_signal_handler(signum)
+def _log(text: str, style: str = "") -> None:
+    with suppress(OSError):  # a closed terminal or pipe must not end the job
+        render.log(text, style)
 
 
 def _held_by(holder: bytes) -> str:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
+from cli.keys.supervisor import descendants
+from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, soon
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.extended
@@ -34,6 +35,7 @@ def begin() -> Iterator[Begin]:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
+            start_new_session=True,
         )
         processes.append(process)
         return process
@@ -55,8 +57,10 @@ def written(file: Path) -> str:
 
 def runs(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
-    status = Path(f"/proc/{pid}/stat")
-    return status.exists() and status.read_text().rpartition(")")[2].split()[0] != "Z"
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
 
 
 def test_command_runs_under_lock_and_its_exit_code_is_returned(
@@ -157,3 +161,106 @@ def test_command_is_terminated_before_its_lock_expires_if_renewal_fails(
     _, err = first.communicate(timeout=100)
     assert first.returncode == 9 and "it could not be renewed" in err
     assert int(written(beats).splitlines()[-1]) <= lost + 6, "the command outlived its lock"
+
+
+LOCK = [sys.executable, "-c", IN_A_PROCESS.format(root=str(ROOT)), "lock"]
+
+
+@pytest.mark.parametrize("how", ["killed", "suspended", "supervisor killed", "both killed"])
+def test_no_process_of_the_job_is_left_when_the_next_holder_starts(
+    dr: Command, carts: Threaded, begin: Begin, tmp_path: Path, how: str
+) -> None:
+    setsid = "" if how == "both killed" else "setsid"
+    script = f"trap '' TERM IO; ({setsid} sleep 60 & echo $PPID $$ $! > \"$0\"); sleep 60"
+    first = begin(how, "--ttl", "3", "--", "sh", "-c", script, str(tmp_path / "pids"))
+    supervisor, *job = map(int, written(tmp_path / "pids").split())
+    try:
+        if how in ("suspended", "both killed"):
+            os.killpg(first.pid, signal.SIGSTOP)
+        if how in ("supervisor killed", "both killed"):
+            os.kill(supervisor, signal.SIGKILL)
+        if how in ("killed", "both killed"):
+            os.killpg(first.pid, signal.SIGKILL)
+        assert dr("lock", how, "--wait", "30", "--", "true").code == 0
+        assert not any(map(runs, job))
+    finally:
+        first.send_signal(signal.SIGCONT)
+        for pid in filter(runs, job):
+            os.kill(pid, signal.SIGKILL)
+    assert first.wait(100) == (-9 if how in ("killed", "both killed") else 9)
+
+
+@pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGUSR1])
+def test_lock_is_held_until_a_daemon_that_outlives_the_command_has_ended(
+    dr: Command, carts: Threaded, begin: Begin, tmp_path: Path, sent: signal.Signals
+) -> None:
+    daemon = f"trap '' TERM; echo $PPID $$ > '{tmp_path}/pids'; exec sleep 60"
+    first = begin(sent.name, "--", "sh", "-c", 'setsid sh -c "$0" & wait', daemon)
+    command, pid = map(int, written(tmp_path / "pids").split())
+    first.send_signal(sent)
+    try:
+        assert dr("lock", sent.name, "--wait", "0.5", "--", "true").code == 10
+        soon(lambda: dr("get", sent.name, "--exact"), lambda _: not runs(command))
+    finally:
+        os.kill(pid, signal.SIGKILL)
+    assert first.wait(100) == 128 + sent
+    assert dr("get", sent.name, "--exact").code == 3
+
+
+def test_a_deleted_lock_ends_the_job_without_waiting_for_a_renewal(
+    dr: Command, carts: Threaded, begin: Begin, tmp_path: Path
+) -> None:
+    first = begin("l-gone", "--ttl", "9000", "--", "sh", "-c", f"echo > '{tmp_path}/x'; sleep 99")
+    written(tmp_path / "x")
+    dr("delete", "l-gone", "--exact")
+    assert first.wait(60) == 9
+
+
+def test_command_inherits_what_it_would_from_a_shell(carts: Threaded, tmp_path: Path) -> None:
+    script = tmp_path / "no-interpreter-line"
+    script.write_text(
+        'cat "$1" >&3; env | grep -E "^(RAY_|LC_)" | sort\n'
+        'exec grep -E "Sig(Ign|Blk)" /proc/$$/status'
+    )
+    script.chmod(0o755)
+    line = 'trap "" HUP; env -i DYNAMO_RAY_HOME="$DYNAMO_RAY_HOME" "$@" "$0" <(echo hello) 3>&1 <&-'
+    plain, locked = (
+        subprocess.check_output(["bash", "-c", line, str(script), *words], timeout=100)
+        for words in ([], [*LOCK, "l-flock", "--"])
+    )
+    # The last mask is cut to 28 signals, because glibc ignores two higher ones for its own use.
+    assert (locked[:-17], locked[-8:]) == (plain[:-17], plain[-8:])
+    assert plain.startswith(b"hello\n")
+
+
+COUNTS_SIGNALS = """
+import signal, sys
+wanted = signal.SIGINT, signal.SIGTERM
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+open(sys.argv[1] + "/0", "w").write(open("/dev/tty").readline())
+for n in "123":
+    print(signal.sigtimedwait(wanted, 60).si_signo, file=open(f"{sys.argv[1]}/{n}", "w"))
+"""
+
+
+def test_command_in_a_pipe_reads_the_terminal_and_gets_each_signal_once(
+    dr: Command, carts: Threaded, tmp_path: Path
+) -> None:
+    others = descendants()
+    pid, terminal = pty.fork()
+    if not pid:
+        os.dup2(os.pipe()[0], 0)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        job = sys.executable, "-c", COUNTS_SIGNALS, str(tmp_path)
+        os.execv(sys.executable, [*LOCK, "l-pipe", "--", *job])
+    os.write(terminal, b"password\n")
+    assert written(tmp_path / "0") == "password"
+    # Wait for the process that tells `lock` which signals its whole group has got.
+    soon(lambda: dr("version"), lambda _: len(descendants(others)) >= 4)
+    os.write(terminal, b"\x03")
+    assert written(tmp_path / "1") == "2"
+    for name, signum in (("2", 15), ("3", 2)):
+        os.kill(pid, signum)
+        assert written(tmp_path / name) == str(signum)
+    assert os.waitpid(pid, 0)[1] == 0
+    os.close(terminal)
