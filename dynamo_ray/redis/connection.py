@@ -241,7 +241,7 @@ class RedisConnection(asyncio.Protocol):
             return 0
         if isinstance(reply, CommandError):
             self._server.count_error(reply)
-        if type(reply) is list:
+        if isinstance(reply, list):
             size = sum(map(self._queue, encode_pieces(reply, session.protocol)))
         else:
             size = self._queue(encode(reply, session.protocol))

@@ -24,6 +24,8 @@ FOR_READERS = WITHOUT_DATABASE | {
     *("scan", "keys", "dbsize", "randomkey", "multi", "exec", "discard", "watch", "unwatch"),
     *("eval", "eval_ro", "evalsha", "evalsha_ro", "script", "config", "role", "time", "wait"),
 }
+# A transaction with very many of these is refused before it has used up its CPU time.
+SLOW = frozenset({"client", "command", "config", "info", "lcs"})
 STEP, PLAN = Role.STEP, Role.PLAN
 
 
@@ -98,7 +100,7 @@ class Dispatcher(Session):
                 raise Refusal(problem)
             if is_own(words[1]):
                 raise Refusal(PROTECTED)
-        return transaction.add(partial(self._plan, command, words), words)
+        return transaction.add(partial(self._plan, command, words), words, command.name in SLOW)
 
     def _plan(self, command: Command, words: Words) -> Plan:
         if command.role is STEP:

@@ -102,7 +102,7 @@ class Pipeline:
             self._task.add_done_callback(self._on_task)
             self._task_writes = COMMANDS[words[0].upper()].writes
         else:
-            self._output.send(self._affordable(outcome) if type(outcome) is list else outcome)
+            self._output.send(self._affordable(outcome) if isinstance(outcome, list) else outcome)
 
     def begin_quick_write(self, data: bytes) -> bool:
         """Try to start the client's input `data` on a fast path. Return whether it was started.

@@ -72,7 +72,9 @@ def encode_pieces(reply: list[Reply] | dict[Any, Reply], protocol: int) -> Itera
     is_map = isinstance(reply, dict) and protocol == 3
     parts, size = [b"%%%d\r\n" % len(reply) if is_map else b"*%d\r\n" % len(items)], 0
     for item in items:
-        pieces = encode_pieces(item, protocol) if type(item) is list else (encode(item, protocol),)
+        pieces = (
+            encode_pieces(item, protocol) if isinstance(item, list) else (encode(item, protocol),)
+        )
         for part in pieces:
             parts.append(part)
             if (size := size + len(part)) > PIECE_BYTES:

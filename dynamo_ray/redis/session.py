@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # the processes that run scripts load the commands, but not t
 
 QUEUED = Status(b"QUEUED")
 STEP_OVERHEAD = 256  # the memory of a command's plan
+MAX_SLOW_COMMANDS = 10_000  # in a transaction
 
 
 class Watch(NamedTuple):
@@ -33,11 +34,11 @@ class Transaction:
 
     def __init__(self, max_bytes: int) -> None:
         self.queued: list[Callable[[], Plan]] = []
-        self.size = 0
+        self.size = self._slow = 0
         self.has_failed = False
         self._max_bytes = max_bytes
 
-    def add(self, plan: Callable[[], Plan], words: Words) -> Reply:
+    def add(self, plan: Callable[[], Plan], words: Words, is_slow: bool = False) -> Reply:
         if self.has_failed:
             return QUEUED
         self.size += sum(map(len, words)) + WORD_OVERHEAD * len(words) + STEP_OVERHEAD
@@ -45,6 +46,12 @@ class Transaction:
             raise CommandError(
                 f"ERR a transaction holds up to {self._max_bytes >> 20} MiB; split it, or use a"
                 " pipeline without MULTI"
+            )
+        self._slow += is_slow
+        if self._slow > MAX_SLOW_COMMANDS:
+            raise CommandError(
+                f"ERR a transaction holds up to {MAX_SLOW_COMMANDS:,} slow commands such as this"
+                " one; split it, or use a pipeline without MULTI"
             )
         self.queued.append(plan)
         return QUEUED

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.redis import store
+from dynamo_ray.redis import session, store
 from dynamo_ray.redis.logic import budget
 from dynamo_ray.redis.lua import workers
 from dynamo_ray.redis.lua.messages import Exit
@@ -48,7 +48,7 @@ REFUSED = {
     "replies of scripts": transaction(*[("EVAL", "return ('x'):rep(2^24)", 0)] * 300),
     "backtracking": [script("return ('a'):rep(99):find(('a*'):rep(20) .. 'b')")],
     "JSON": [script(SAME_STRING + "return cjson.encode(t)")],
-    "commands without keys": transaction(*[("COMMAND",)] * 50_000),
+    "commands without keys": transaction(*[("COMMAND",)] * 10_000),
     "one large reply without keys": [("COMMAND", "INFO", *["get"] * 400_000)],
     "patterns": transaction(*[("CONFIG", "GET", *SLOW_PATTERNS[:64])] * 20),
     "matching": [("KEYS", b"*" + b"[ab]" * 500 + b"c*")],
@@ -320,3 +320,31 @@ def test_large_reply_is_refused_if_it_exceeds_the_memory_budget_of_all_connectio
             assert cluster.server().store.budgets.held_bytes == 0
 
     run(scenario())
+
+
+@pytest.mark.parametrize("slow", ["COMMAND", "INFO", "CONFIG GET *", "CLIENT LIST", "LCS a b"])
+def test_too_many_slow_commands_are_refused_before_any_runs(tmp_path, monkeypatch, slow):
+    monkeypatch.setattr(session, "MAX_SLOW_COMMANDS", 2)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            *_, third, last = await redis.pipeline("MULTI", "SET a 1", slow, slow, slow, "EXEC")
+            assert (third.code, last.code, await redis("GET a")) == ("ERR", "EXECABORT", None)
+            assert len((await redis.pipeline("MULTI", "PING", slow, slow, "EXEC"))[-1]) == 3
+
+    run(scenario())
+
+
+def test_a_transaction_gets_more_time_only_for_commands_that_have_run():
+    now = 0.0
+    one = budget.Budget(budget.Budgets(lambda: now, lambda _: None))
+    one.extend(100_000)
+    with one:
+        for _ in range(1000):
+            one.hold(1)
+        now = budget.MAX_CPU_S + 100_000 * budget.PLAN_S + 999 * budget.COMMAND_S
+        one.check()
+        now += 2 * budget.COMMAND_S
+        with pytest.raises(budget.OverBudget):
+            one.check()

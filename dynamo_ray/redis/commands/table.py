@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from dynamo_ray.redis.commands import (
@@ -21,6 +21,7 @@ from dynamo_ray.redis.commands import (
 )
 from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.commands.plans import Join
+from dynamo_ray.redis.logic.budget import MeasuredList
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import StepFunction, Words
 from dynamo_ray.redis.replies import Reply, Status
@@ -82,23 +83,34 @@ def _command(session: Session, words: Words) -> Reply:
     names = [word.upper() for word in words[1:]]
     match names:
         case [] | [b"INFO"]:
-            return [_described(one) for one in COMMANDS.values()]
+            return _all_described()
         case [b"INFO", *wanted]:
             known = {name: _described(COMMANDS[name]) for name in COMMANDS.keys() & wanted}
             return [known.get(name) for name in wanted]
         case [b"COUNT"]:
             return len(COMMANDS)
         case [b"LIST"]:
-            return [one.name for one in COMMANDS.values()]
+            return _all_names()
         case [b"GETKEYS", name, *_]:
             return _keys(COMMANDS.get(name), words[2:])
     # If COMMAND DOCS fails, redis-cli uses its own help texts.
     raise unknown_subcommand(words, "COUNT, GETKEYS, INFO or LIST")
 
 
+@cache
+def _all_described() -> list[Reply]:
+    return MeasuredList([_described(one) for one in COMMANDS.values()])
+
+
+@cache
+def _all_names() -> list[Reply]:
+    return MeasuredList([one.name for one in COMMANDS.values()])
+
+
+@cache
 def _described(one: Command) -> list[Reply]:
     flags = [Status(b"write" if one.writes else b"readonly")] if one.writes or one.keys[0] else []
-    return [one.name, one.arity, flags, *one.keys, [], [], [], []]
+    return MeasuredList([one.name, one.arity, flags, *one.keys, [], [], [], []])
 
 
 def _keys(one: Command | None, words: Words) -> list[bytes]:

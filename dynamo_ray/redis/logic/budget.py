@@ -17,6 +17,7 @@ MAX_CPU_S = 1.0
 MAX_SCRIPT_S = 0.5  # the part of it that may go to scripts
 KEY_S = 20e-6  # what each key adds to it, if other clients get their turn between the keys
 COMMAND_S = 15e-6  # what each command of a transaction adds to it; a simple one needs less
+PLAN_S = 4e-6  # the part of that which is added in advance, because all are planned before any runs
 # What each script adds to it for the way to its process and back, and the most that they add
 # without a turn for other clients.
 ROUND_TRIP_S, MAX_ROUND_TRIPS_S = 150e-6, 0.6
@@ -43,6 +44,14 @@ class OverBudget(Refusal):
     def __init__(self, code: str, cause: str) -> None:
         super().__init__(f"{code} {cause}, so it had no effect; send less at once")
         self.code, self.cause = code, cause
+
+
+class MeasuredList(list[Any]):
+    """A reply that never changes, so that its size is measured only once."""
+
+    def __init__(self, items: list[Any]) -> None:
+        super().__init__(items)
+        self.size = size_of(items, MAX_BYTES)
 
 
 class Budgets:
@@ -110,6 +119,7 @@ class Budget:
     held_bytes: int = 0
     script_s: float = 0.0
     _cpu_s: float = 0.0
+    _unearned_s: float = 0.0  # what a transaction's remaining commands will add
     _commands_s: float = 0.0  # this and the next are allowed on top of MAX_CPU_S
     _round_trips_s: float = 0.0
     _depth: int = 0  # of nested `with` blocks
@@ -161,6 +171,9 @@ class Budget:
 
     def hold(self, reply: Any) -> None:
         """Charge a reply's memory to this command until `release`. May raise OverBudget."""
+        if self._unearned_s > 0:
+            self._unearned_s -= COMMAND_S
+            self._commands_s += COMMAND_S
         self.add_bytes(size_of(reply, MAX_BYTES))
         if self.held_bytes > MAX_BYTES:
             cause = f"the command or transaction needs a reply of more than {MAX_BYTES >> 20} MiB"
@@ -197,8 +210,12 @@ class Budget:
         self._round_trips_s = 0.0
 
     def extend(self, commands: int) -> None:
-        """Raise a transaction's CPU limit in proportion to its number of commands."""
-        self._commands_s += commands * COMMAND_S
+        """Raise a transaction's CPU limit for its `commands`, mostly as their replies come.
+
+        If all the time were given in advance, the first few slow commands could use it up.
+        """
+        self._commands_s += commands * PLAN_S
+        self._unearned_s += commands * (COMMAND_S - PLAN_S)
 
     def release(self) -> None:
         self.add_bytes(-self.held_bytes)
@@ -218,6 +235,8 @@ def size_of(reply: Any, most: int) -> int:
     """Estimate a reply's memory in bytes. Counting stops soon after it exceeds `most`."""
     if isinstance(reply, (bytes, str)):
         return ITEM_BYTES + len(reply)
+    if type(reply) is MeasuredList:
+        return reply.size
     size = ITEM_BYTES
     if isinstance(reply, (list, tuple, dict)):
         for item in reply.items() if isinstance(reply, dict) else reply:
