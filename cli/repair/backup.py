@@ -195,6 +195,8 @@ def _report(name: str, backup: Backup, done: RestoreResult) -> None:
         if numbers:
             told = ", ".join(f"{count:,} {what}" for what, count in numbers.items())
             render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
+    if done.exact and done.exact.locks:
+        render.log(f"locks: {done.exact.locks:,} left as they are")
     if advice := done.advice(WAY_BACK):
         render.log(advice, "yellow")
     if is_dry_run:

@@ -88,13 +88,15 @@ async def create(
         folder = await asyncio.to_thread(open_location, where, new=True, retrying=retried)
         async with open_reader(session, credentials, is_backup=True) as reader:
             name = await asyncio.to_thread(_new_name, folder, reader.config.name)
-            created_ms = runtime.wall_ms()
+            clock, watermark = await reader.clock(), await reader.exact_watermark()
+            created_ms = clock()
             new = await asyncio.to_thread(BackupWriter, folder, name)
             values = Values(session) if exact else None
             writing = _BackupWriter(reader, values, new, on_progress)
             await writing.run()
             origin = _origin(reader, created_ms, version)
-        return await asyncio.to_thread(new.finish, origin, sorted(writing.lost), not exact)
+        lost, took_ms = sorted(writing.lost), max(0, clock() - created_ms)
+        return await asyncio.to_thread(new.finish, origin, lost, not exact, watermark, took_ms)
 
 
 def _new_name(folder: Folder, cluster: str) -> str:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, TypeVar
 
+from dynamo_ray.add_ons import KeyKind, is_value_of, kind_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.exact.operations import ExactGets, ExactResult, ExactWrites, ForgottenError
 from dynamo_ray.client.transport.batching import BatchOptions
@@ -20,13 +22,33 @@ from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
-__all__ = ["ExactRow", "Values", "keys_of", "liveness_of", "parts_of", "rows_of", "scan_exact"]
+__all__ = [
+    "ExactRow",
+    "Values",
+    "is_lock",
+    "keys_of",
+    "liveness_of",
+    "parts_of",
+    "rows_of",
+    "scan_exact",
+]
 
 BATCH_KEYS, BATCH_BYTES = 500, 4 * 1024 * 1024
 T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
+HOLDER = re.compile(rb"[^\s:]{0,255}:[0-9]{1,10}:([0-9a-f]{8}){1,2}")
+"""The value of a lock in every release: host, process id and random digits."""
+
+
+def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
+    """Return whether an exact key is a held lock, or LangGraph's record of a running process."""
+    if value is None or not left_ms:
+        return False
+    kind = kind_of(key)
+    is_turn = (kind is KeyKind.TURN or kind is KeyKind.HEARTBEAT) and is_value_of(kind, value)
+    return is_turn or HOLDER.fullmatch(value) is not None
 
 
 class Values:

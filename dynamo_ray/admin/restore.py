@@ -29,15 +29,18 @@ from operator import add, not_
 from typing import Any, NamedTuple
 
 from dynamo_ray.admin.backup import OnProgress, accessing, verify
+from dynamo_ray.admin.clock import Clock, cluster_clock
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.admin.restore_blocks import Planner, compare
 from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
 from dynamo_ray.admin.restore_report import NO_EXACT_KEYS, DryRunCounts, RestoreResult, lacking_in
 from dynamo_ray.admin.restore_source import Source
+from dynamo_ray.admin.restore_versions import raise_floors
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.exact.version_floors import floor_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
@@ -119,16 +122,32 @@ async def restore(
     roots = await roots_in(source, overwrite)
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(closing(peer_connections(cluster)))
-        restorer = _Restorer(nodes, settings, source, on_progress, dry_run)
+        clock = await cluster_clock(nodes)
+        is_origin = backup.origin.cluster_id == cluster.config.cluster_id.hex()
+        restorer = _Restorer(nodes, settings, source, on_progress, dry_run, clock)
+        was_restored = bool(floor_of(await Reader(cluster.config, nodes).exact_watermark()))
+        # Also without exact keys in the backup, because a free lock has no key.
+        missed = [] if dry_run else await raise_floors(nodes, source, clock)
+        not_raised = [] if is_origin else missed  # a cluster's own numbers rise anyway
         if not overwrite and not backup.exact_files:
-            return replace(await restorer.run(), lacking=lacking_in(backup))
+            return replace(await restorer.run(), lacking=lacking_in(backup), not_raised=not_raised)
         session, reader = await stack.enter_async_context(_as_client(cluster, backup))
         done = await restorer.run(reader if overwrite else None)
-        done.lacking = lacking_in(backup)
+        done.lacking, done.not_raised = lacking_in(backup), not_raised
         if backup.exact_files:
             done.exact = await ExactRestorer(
-                source, roots, nodes, reader, Values(session), on_progress, overwrite, dry_run
+                source,
+                roots,
+                nodes,
+                reader,
+                Values(session),
+                on_progress,
+                overwrite,
+                dry_run,
+                clock,
             ).run()
+            if not is_origin and not was_restored:  # this cluster never had the keys
+                done.exact.revived = 0
         elif not done.lacking and await reader.exact_keys():
             done.lacking = NO_EXACT_KEYS  # earlier releases did not record --no-exact
         return done
@@ -182,11 +201,13 @@ class _Restorer:
         source: Source,
         on_progress: OnProgress,
         dry_run: bool,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._nodes, self._settings, self._source = nodes, settings, source
         self._on_progress, self._dry_run = on_progress, dry_run
         self._result = RestoreResult(0, [], DryRunCounts() if dry_run else None)
-        writer = restorer_id(runtime.wall_ms(), runtime.random_bytes(8))
+        writer = restorer_id(self._clock(), runtime.random_bytes(8))
         self._planner = Planner(self._result, writer)
         self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
         self._partition = self._bytes = 0
@@ -237,19 +258,19 @@ class _Restorer:
             is_saved = list(map(saved.__contains__, rows.keys))
             held.update(compress(zip(rows.keys, rows.states, strict=True), is_saved))
             others = list(compress(rows.states, map(not_, is_saved)))
-            self._planner.unsaved(others, runtime.wall_ms())
+            self._planner.unsaved(others, self._clock())
         return held
 
     async def _merge_batch(self, batch: _Batch) -> None:
         found: dict[bytes, bytes] = {}
         await self._at_owners(batch, partial(self._fetch, found))
         held = batch.states_in(found)
-        self._planner.merging(held, batch.states, runtime.wall_ms())
+        self._planner.merging(held, batch.states, self._clock())
         await self._carry_out(batch, held, [batch])
 
     async def _overwrite_batch(self, found: dict[bytes, bytes], batch: _Batch) -> None:
         held = batch.states_in(found)
-        states = self._planner.overwrite(batch.keys, held, batch.states, runtime.wall_ms())
+        states = self._planner.overwrite(batch.keys, held, batch.states, self._clock())
         # The new states may be much larger than the saved ones, so they are batched anew.
         await self._carry_out(batch, held, self._batches(batch.partition, batch.keys, states))
 

@@ -4,6 +4,8 @@ A multi-key object such as a LangGraph thread (dynamo_ray/add_ons.py) has a root
 its other keys, the parts. If the root is selected, its parts are restored too. The root is written
 last, so that an interrupted restore never leaves it referring to the wrong parts, and can be rerun.
 An overwrite also deletes the parts that the backup lacks.
+
+A lock belongs to a running process, so no restore writes one, or writes over one.
 """
 
 from __future__ import annotations
@@ -12,7 +14,8 @@ from collections.abc import Collection, Sequence
 
 from dynamo_ray.add_ons import composite_of_part, composite_of_root, tracks_parts
 from dynamo_ray.admin.backup import OnProgress
-from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
+from dynamo_ray.admin.clock import Clock
+from dynamo_ray.admin.exact import ExactRow, Values, is_lock, liveness_of, parts_of
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
 from dynamo_ray.admin.restore_selection import has_types_of_rows, own_prefix, quoted, selects
@@ -20,8 +23,8 @@ from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.tombstones import versions_of
 from dynamo_ray.client.exact.operations import ExactResult
+from dynamo_ray.core.exact.version_floors import has_jumped
 from dynamo_ray.errors import BackupRefusedError, BadRequestError
-from dynamo_ray.process import runtime
 
 # A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
 SHORTENED = 0.9
@@ -67,17 +70,19 @@ class ExactRestorer:
         on_progress: OnProgress,
         overwrite: bool,
         dry_run: bool,
+        clock: Clock,
     ) -> None:
         self._source, self._roots, self._reader, self._values = source, roots, reader, values
-        self._nodes = nodes
+        self._nodes, self._clock = nodes, clock
         self._on_progress, self._overwrite, self._dry_run = on_progress, overwrite, dry_run
         self._done, self._bytes = ExactRestoreResult(), 0
         self._rewound: set[bytes] = set()  # the roots that are overwritten
         self._left_alone: set[bytes] = set()  # the roots that must not be written
+        self._expired_roots: set[bytes] = set()
         self._deleted_roots: set[bytes] = set()
 
     async def run(self) -> ExactRestoreResult:
-        if self._overwrite and self._roots:
+        if self._roots:
             async for _, rows in self._source.exact_rows():
                 for part in _batches(self._selected(rows, are_roots=True)):
                     await self._look_at_roots(part)
@@ -107,10 +112,11 @@ class ExactRestorer:
         ]
 
     async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
+        self._expired_roots.update(row.key for row in rows if self._left_ms(row) <= 0 < row.left_ms)
+        rows = [row for row in rows if self._overwrite and not self._has_expired(row)]
         for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
-            if self._is_same(row, found) and tracks_parts(row.key):
-                continue
-            (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
+            if not (self._is_same(row, found) and tracks_parts(row.key)):
+                self._rewound.add(row.key)
 
     async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
         """Compare a partition's linearizable keys with their backup, `saved`, before a restore.
@@ -150,27 +156,30 @@ class ExactRestorer:
             # Rows that are not in the backup remain, and they need the current column types.
             if held[row].version and has_types_of_rows(self._source.prefix, row.key):
                 del held[row]
-        wanted = [
-            row
-            for row, found in held.items()
-            if self._root_of(row.key) not in self._left_alone and not self._is_taken(row, found)
-        ]
+            elif any(is_lock(row.key, one.value, one.left_ms) for one in (row, held[row])):
+                del held[row]
+                self._done.keys += 1
+                self._done.locks += 1
+        wanted = [row for row, found in held.items() if self._may_write(row, found)]
         # This kind of write comes first even in an overwrite. It takes a key far beyond the version
         # in the backup, which clients may know from another cluster.
         older = [row for row in wanted if held[row].version < row.version]
         if self._dry_run:
             written = {row.key for row in older if row.key not in deleted}
         else:
-            written = await self._values.restore(older)
+            written = await self._values.restore(self._aged(older))
         if self._overwrite:
             forced = [x for x in wanted if x.key not in written and self._must_force(x, held[x])]
             if not self._dry_run:
-                await self._values.put(forced)
+                await self._values.put(self._aged(forced))
                 await self._skip_versions([row for row in forced if not tracks_parts(row.key)])
             written.update(row.key for row in forced)
         for row, found in held.items():
             outcome = self._outcome(row, found, row.key in written)
             self._done.counts.add(outcome)
+            if outcome is Outcome.RESTORED and not self._overwrite:
+                self._done.revived += found.value is None
+                self._done.replaced += found.value not in (None, row.value)
             if outcome is Outcome.STAY_DELETED and (root := self._root_of(row.key)) != row.key:
                 self._left_alone.add(root)
             if self._dry_run:
@@ -183,17 +192,38 @@ class ExactRestorer:
         # A set that was in use during the backup may have gaps. Its readers take them for damage,
         # unless a jump in the root's version shows that the set was restored.
         held = zip(roots, await self._values.get([row.key for row in roots]), strict=True)
-        await self._values.restore([row._replace(version=one.version + 1) for row, one in held])
+        await self._values.restore(
+            [
+                row._replace(version=one.version + 1)
+                for row, one in held
+                if not has_jumped(row.version, one.version)
+            ]
+        )
 
     def _must_force(self, row: ExactRow, found: ExactResult) -> bool:
         # A root's lifetime starts anew, so that of its parts must, or it would outlive them.
         if row.key in self._rewound or (row.left_ms and self._root_of(row.key) in self._rewound):
             return True
-        return not self._is_same(row, found) and not self._has_expired(row)
+        return not self._is_same(row, found)
 
-    def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether the backup's `row` has expired but its key has a value in the cluster."""
-        return found.value is not None and self._has_expired(row)
+    def _may_write(self, row: ExactRow, found: ExactResult) -> bool:
+        if self._root_of(row.key) in self._left_alone or self._has_expired(row):
+            return False
+        # Any value with a lifetime may be a program's own kind of lock.
+        may_be_held = found.value is not None and bool(row.left_ms or found.left_ms)
+        return self._overwrite or not may_be_held or self._is_in_object(row)
+
+    def _is_in_object(self, row: ExactRow) -> bool:
+        return composite_of_root(self._root_of(row.key)) is not None
+
+    def _aged(self, rows: Sequence[ExactRow]) -> list[ExactRow]:
+        """Return `rows` with the lifetimes that they have left now."""
+        return [
+            row._replace(left_ms=max(1, self._left_ms(row)))
+            if row.left_ms and not self._is_in_object(row)
+            else row
+            for row in rows
+        ]
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
         is_live = found.value is not None
@@ -210,17 +240,19 @@ class ExactRestorer:
     def _is_same(self, row: ExactRow, found: ExactResult) -> bool:
         if found.value != row.value or bool(found.left_ms) != bool(row.left_ms):
             return False
-        # An earlier restore has given the key the whole lifetime that it had left at the backup.
+        # An earlier restore may have given the key the whole lifetime that it had at the backup.
         is_as_long = SHORTENED * self._left_ms(row) <= found.left_ms <= row.left_ms
         return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
         """Return whether the TTL of the backed-up `row` has run out."""
-        # In a multi-key object, only the root key can count as expired.
-        return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
+        if self._is_in_object(row):  # decided once, so that all its keys agree
+            return self._root_of(row.key) in self._expired_roots
+        return bool(row.left_ms) and self._left_ms(row) <= 0
 
     def _left_ms(self, row: ExactRow) -> int:
-        return row.left_ms - max(0, runtime.wall_ms() - self._source.backup.origin.created_ms)
+        backup = self._source.backup
+        return row.left_ms - max(0, self._clock() - backup.origin.created_ms - backup.took_ms)
 
 
 def _batches(rows: Sequence[ExactRow]) -> list[list[ExactRow]]:

@@ -102,6 +102,12 @@ class ExactRestoreResult:
     written: int = 0
     comparison: DryRunCounts | None = None
     counts: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
+    locks: int = field(default=0, compare=False)
+    """Keys left alone, and not in `counts`, because the backup or the cluster has a lock there."""
+    revived: int = field(default=0, compare=False)
+    """Keys that a merge restored although they may have been deleted since the backup."""
+    replaced: int = field(default=0, compare=False)
+    """Keys whose value a merge replaced, because the backup's has a higher version number."""
 
     def count(self, held: int, version: int) -> None:
         comparison = self.comparison = self.comparison or DryRunCounts()
@@ -126,6 +132,8 @@ class RestoreResult:
     shared: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
     lacking: str = field(default="", compare=False)
     """A warning if the backup may lack exact keys, which no count includes. Otherwise empty."""
+    not_raised: list[str] = field(default_factory=list, compare=False)
+    """The nodes that may still give out version numbers which the backup's cluster has used."""
 
     @property
     def selected(self) -> int:
@@ -139,15 +147,30 @@ class RestoreResult:
         return self.ordinary.not_restored + self.shared.not_restored + exact
 
     def advice(self, option: str = "overwrite=True") -> str:
-        """Describe what was not restored ("" if nothing), suggesting `option` if it would help."""
-        if not self.not_restored:
-            return self.lacking
-        keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"
-        return (
-            f"a restore keeps later changes, so it leaves {keys} different from the backup; to undo"
-            f" those changes, restore with {option}"
-        ) + f". Also, {self.lacking}" * bool(self.lacking)
+        """Describe what needs attention ("" if nothing), suggesting `option` if it would help."""
+        exact = self.exact or ExactRestoreResult()
+        sentences = [
+            self.not_restored
+            and f"a restore keeps later changes, so it leaves {_keys(self.not_restored)} different"
+            f" from the backup; to undo those changes, restore with {option}",
+            self.lacking,
+            exact.revived
+            and f"the restore brings back {_keys(exact.revived, 'exact key')} that may have been"
+            " deleted since the backup, because such deletes are remembered for only a minute;"
+            " delete again what must stay deleted",
+            exact.replaced
+            and f"the restore replaces the value of {_keys(exact.replaced, 'exact key')} whose"
+            " version number is higher in the backup; write again what must be kept",
+            self.not_raised
+            and f"fencing numbers may repeat, because {', '.join(self.not_raised)} did not raise"
+            " them; if you use locks, restore again once all nodes are healthy and upgraded",
+        ]
+        return ". Also, ".join(str(one) for one in sentences if one)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as plain values, for JSON."""
         return {**asdict(self), "not_restored": self.not_restored}
+
+
+def _keys(count: int, noun: str = "key") -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from typing import Any
 
+from dynamo_ray.admin.clock import Clock, cluster_clock
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -81,6 +82,15 @@ class Reader:
         machine = ExactListing(owners, epoch, may_wait)
         async for effect in self._run(machine, LIST, partition):
             yield effect
+
+    async def clock(self) -> Clock:
+        return await cluster_clock(self._nodes)
+
+    async def exact_watermark(self) -> int:
+        """Return the highest version in the GC watermarks of the nodes that answer."""
+        statuses = await self._nodes.statuses([one.node for one in self._nodes.ring.members])
+        found = [one.get("exact", {}).get("watermark", 0) for one in statuses.values() if one]
+        return int(max(found, default=0))
 
     async def exact_keys(self) -> int:
         """Estimate the cluster's number of linearizable keys. Adds silent nodes to `missing`."""

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.core.exact.version_floors import has_jumped
 from dynamo_ray.errors import BadRequestError, ConditionFailedError
 from dynamo_ray.first_seen.logic import keys
 from dynamo_ray.first_seen.logic.checksums import (
@@ -91,7 +91,7 @@ class StoredSet:
         else:
             record = decode_record(log, stored.value)
         # A rollback shows as a jump in the version of `id_`, the key that holds the set's id.
-        if record is None or id_.version < record.id_version + VERSION_GAP:
+        if record is None or not has_jumped(record.id_version, id_.version):
             return False
         name = self._name.decode(errors="backslashreplace")
         warn(ROLLED_BACK.format(name))

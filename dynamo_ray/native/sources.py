@@ -13,7 +13,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules
+from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
@@ -106,7 +106,9 @@ def _for_exact_writes() -> dict[str, float]:
         "ID_CLIENT_SIZE": content.CLIENT.stop - content.CLIENT.start,
         "ID_RETENTION_MS": content.ID_RETENTION_MS,
         "MAX_AHEAD_MS": content.MAX_AHEAD_MS,
-        "VERSION_GAP": content.VERSION_GAP,
+        "VERSION_GAP": version_floors.VERSION_GAP,
+        "TIMED_VERSIONS": version_floors.TIMED_VERSIONS,
+        "FLOOR_STEP": version_floors.FLOOR_STEP,
         "MAX_DRIFT": content.MAX_DRIFT,
         "IF_PRESENT": exact.IF_PRESENT,
         "IF_INTEGER": exact.IF_INTEGER,

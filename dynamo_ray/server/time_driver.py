@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_time import ClusterTime, Reading
+from dynamo_ray.core.membership.cluster_time import ClusterTime, readings_in
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_CLOCK, STATUSED
@@ -27,6 +27,7 @@ class TimeDriver:
         self.machine = ClusterTime(me, times.purge_s)
         self.on_report: Callable[[bytes, dict[str, Any]], None] = lambda node, report: None
         """Called with each node's answer, which may hold more than its clock."""
+        self.on_update: Callable[[], None] = lambda: None
         self._peers = peers
         self._followed: tuple[object, object] = None, None
         self._turns: deque[bytes] = deque()  # the nodes whose release can answer
@@ -96,9 +97,7 @@ class TimeDriver:
         if "clock_s" not in report:  # the node has returned to an earlier release
             self.machine.on_lost(node)
             return
-        now_s, clock_s, settled_s = runtime.monotonic(), report["clock_s"], report["settled_s"]
-        settled = None if settled_s is None else Reading(settled_s - now_s, settled_s - sent_s)
-        clock = Reading(clock_s - now_s, clock_s - sent_s)
+        clock, settled = readings_in(report, sent_s, runtime.monotonic())
         self.machine.on_reading(node, clock, settled, sent_s + report["probation_s"])
         if not self.machine.has_jumped(_own_offset()):  # else the next tick asks all nodes again
             self._update()
@@ -106,6 +105,7 @@ class TimeDriver:
 
     def _update(self) -> None:
         self.machine.update(runtime.monotonic(), _own_offset())
+        self.on_update()
 
 
 def _own_offset() -> float:

@@ -86,6 +86,10 @@ class Backup:
     """Partitions whose exact keys are not in the backup because the cluster had lost them."""
     exact_skipped: bool = False
     """True if linearizable keys were left out on request. Not recorded before release 0.7."""
+    exact_watermark: int = 0
+    """The highest version in the cluster's GC watermarks, or 0 if it was not recorded."""
+    took_ms: int = 0
+    """How long after `origin.created_ms` the last exact key was read, at most. 0 if unknown."""
 
     @property
     def bytes(self) -> int:
@@ -136,7 +140,12 @@ class BackupWriter:
             self._exact_files[partition] = entry
 
     def finish(
-        self, origin: Origin, exact_lost: Sequence[int] = (), exact_skipped: bool = False
+        self,
+        origin: Origin,
+        exact_lost: Sequence[int] = (),
+        exact_skipped: bool = False,
+        exact_watermark: int = 0,
+        took_ms: int = 0,
     ) -> Backup:
         counts = BackupCounts(**sum(self._counts.values(), Counter[str]()))
         self._folder.sync_dir(self.name)
@@ -153,9 +162,13 @@ class BackupWriter:
             content["exact_lost"] = list(exact_lost)
         if exact_skipped:
             content["exact_skipped"] = True
+        numbers = {"exact_watermark": exact_watermark, "took_ms": took_ms * bool(self._exact_files)}
+        content |= {name: number for name, number in numbers.items() if number}
         write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
-        return Backup(self.name, origin, counts, files, exact_files, [*exact_lost], exact_skipped)
+        return Backup(
+            self.name, origin, counts, files, exact_files, [*exact_lost], exact_skipped, **numbers
+        )
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
@@ -203,7 +216,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
             exact_files = parse_checksums(content.get("exact_files", {}), origin.partitions, path)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         skipped = bool(content.get("exact_skipped"))
-        return Backup(name, origin, counts, files, exact_files, lost, skipped)
+        numbers = int(content.get("exact_watermark", 0)), int(content.get("took_ms", 0))
+        return Backup(name, origin, counts, files, exact_files, lost, skipped, *numbers)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"

@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.votes import Losses, accept_losses, losses
-from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.core.exact.version_floors import TIMED_VERSIONS
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.server.node.server import NodeServer
@@ -82,6 +82,6 @@ def test_linearizable_keys_are_served_again_once_the_operator_accepts_the_loss_o
             assert [one.value for one in found.values()] == [b"%d" % n for n in range(20)]
             assert (
                 await exact.put("k1", b"more")
-            ).version > VERSION_GAP  # above every earlier version
+            ).version > TIMED_VERSIONS  # above every earlier version
 
     run(scenario())

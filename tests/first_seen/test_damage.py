@@ -169,7 +169,7 @@ def test_truncated_deduplication_log_is_a_warning_if_a_restore_caused_it_and_oth
         drop_caches(cluster)
         await assert_reported(exact)
 
-    monkeypatch.setattr(stored_sets, "VERSION_GAP", 5)
+    monkeypatch.setattr("dynamo_ray.core.exact.version_floors.VERSION_GAP", 5)
     on_cluster(tmp_path, scenario)
 
 

@@ -29,6 +29,7 @@ from dynamo_ray.core.exact.content import (
 )
 from dynamo_ray.core.exact.metadata import PartitionMeta, Watermark
 from dynamo_ray.core.exact.registers import KeyRef, Registers
+from dynamo_ray.core.exact.version_floors import TIMED_VERSIONS
 from dynamo_ray.core.messages.exact import (
     IF_INTEGER,
     IF_PRESENT,
@@ -221,7 +222,11 @@ class Generator(random.Random):
 
     def add_partition(self, case: Case, partition: int) -> None:
         promised = self.mostly(b"", self.ballot(4, 5, 6))
-        watermark = Watermark(promised, self.one_of(NO_ID, self.id(-9, 0)), self.one_of(0, 5))
+        watermark = Watermark(
+            promised,
+            self.one_of(NO_ID, self.id(-9, 0)),
+            self.one_of(0, 0, 5, 5, TIMED_VERSIONS + 5),
+        )
         reserved = self.ballot(self.mostly(9, 4, 5))
         case.metadata[partition] = PartitionMeta(IDS, b"", watermark, reserved, self.cutoff())
         case.least_promised[partition] = self.mostly(b"", self.ballot(4, 5, 6))
@@ -257,7 +262,8 @@ class Generator(random.Random):
         tails = self.mostly(make_ballot(b"", 5, NODE), b""), make_ballot(b"", 6, NODE)
         max_bytes = self.one_of(1 << 20, 1 << 20, self.near(HEAD.size + ENTRY.size))
         wall_ms = self.mostly(self.wall_ms, 0)
-        case = Case(ProposerState({}, in_rounds, in_bulk, *tails, NOW_MS, wall_ms, max_bytes))
+        date = b"\x80 any date" * (len(places) % 2)
+        case = Case(ProposerState({}, in_rounds, in_bulk, *tails, NOW_MS, wall_ms, max_bytes, date))
         for partition in PARTITIONS:
             self.add_partition(case, partition)
         held = [self.add_key(case, place) for place in places]

@@ -1,4 +1,4 @@
-"""An expiry that a client has seen must outlast a restart, which times leases from zero again."""
+"""An expiry outlasts a restart. If a client has seen it, that holds whatever the clocks say."""
 
 import asyncio
 from functools import partial
@@ -8,7 +8,7 @@ import pytest
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import has_value
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.sim import plan
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -38,13 +38,14 @@ async def listing(exact):
 
 
 @pytest.mark.parametrize("look", [get, wait, listing, None])
-def test_restart_revives_an_expired_lease_only_if_no_client_saw_it_expire(run, look):
+def test_restart_revives_no_expired_lease(run, look):
     assert look is None or not play(run, look)
     for node in run.cluster.nodes:
         node.stop(power_loss=True)
+        node.set_clock(-3600 if look else 0)
         node.start()
     run.world.run(1)
-    assert (play(run, listing), play(run, get)) == (([], None) if look else ([b"lease"], b"v"))
+    assert (play(run, listing), play(run, get)) == ([], None)
 
 
 def test_key_listing_fails_if_paxos_cannot_commit_that_a_key_has_expired(run, monkeypatch):
@@ -57,10 +58,20 @@ def test_key_listing_fails_if_paxos_cannot_commit_that_a_key_has_expired(run, mo
     play(run, fails)
 
 
-def test_expired_key_is_still_listed_if_full_disks_cannot_record_its_expiry(run):
+def test_expired_key_is_not_shown_if_full_disks_cannot_record_its_expiry(run):
     for node in run.cluster.nodes:
         node.fill(True)
-    assert (play(run, listing), play(run, get)) == ([b"lease"], b"v")
+
+    async def fails(exact):
+        for look in (listing, get):
+            with pytest.raises((UnavailableError, OperationTimeoutError)):
+                await look(exact)
+
+    play(run, fails)
+    for node in run.cluster.nodes:
+        node.fill(False)
+    run.world.run(2)
+    assert (play(run, listing), play(run, get)) == ([], None)
 
 
 @pytest.mark.parametrize("listings", [1, 4])

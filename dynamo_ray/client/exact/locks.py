@@ -70,6 +70,7 @@ class _BaseLock:
                 "a lock can be entered only once; call exact.lock for each `with` block"
             ) from None
         # Chosen only now, because processes that were forked since `__init__` need different ones.
+        # A restore recognises locks by this form (admin/exact.py).
         name = f"{socket.gethostname()}:{runtime.process_id()}:{runtime.random_bytes(8).hex()}"
         self._driver.machine.value = name.encode()
 

@@ -41,7 +41,8 @@ from dynamo_ray.core.exact.metadata import (
 )
 from dynamo_ray.core.exact.registers import KeyRef, Registers, Updates
 from dynamo_ray.core.exact.registers import Row as Row
-from dynamo_ray.core.exact.timers import Timers
+from dynamo_ray.core.exact.timers import Timers, TtlStart
+from dynamo_ray.core.membership.lease_dates import LeaseClock, is_dated
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -52,6 +53,7 @@ from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
 RESERVED_PARTITIONS = 64  # how many partitions share the log record of a reservation
+LEASES_PER_TICK, CLOCK_WAIT_MS = 2000, 5000
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Removed = tuple[int, bytes, bytes, int]  # a partition, and the fields of a Watermark
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
@@ -82,6 +84,12 @@ class Acceptor:
         self.timers = Timers()
         self.wall_offset_ms: int | None = None
         """The wall time minus the monotonic time, or None until it is known."""
+        self.clock: LeaseClock | None = None
+        """The clock that dates leases, or None unless most machines agree on the time."""
+        self.prolonged = 0
+        """The number of leases whose age is unknown, since the server last warned of them."""
+        self._awaiting_clock: dict[KeyRef, None] = {}
+        self._clock_due_ms: int | None = None
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
     def on_placement(self, placement: Placement) -> list[PersistVotes]:
@@ -314,7 +322,7 @@ class Acceptor:
         saw the write that set it; pass `is_new` if that write is being accepted now.
 
         After a restart or transfer, a TTL set by a Redis command is estimated from the wall clock.
-        Any other TTL starts over, because it may guard a lock and must not end early.
+        Any other TTL may guard a lock, so only the time that has certainly passed counts.
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
@@ -324,14 +332,58 @@ class Acceptor:
         if first is None or first[0] != since:
             first = since, now_ms, False
             if has_no_margin(content) and not is_new:
-                # After a restart or a transfer, only the wall time tells how much has passed. A
-                # lease is timed from zero instead, because a wrong clock must not shorten it.
+                # After a restart or a transfer, only the wall time tells how much has passed.
                 if self.wall_offset_ms is None:
                     return 0
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
                 first = since, min(now_ms, seen_ms), True
+            elif not is_new:
+                first = self._resumed((partition, key), since, now_ms, now_ms)
+            self.timers.start_ttl((partition, key), first)
+        elif first[2] and self.clock and is_dated(since):
+            first = self._resumed((partition, key), since, first[1], now_ms)
             self.timers.start_ttl((partition, key), first)
         return max(0, now_ms - first[1])  # this node's own votes can carry an earlier time
+
+    def date(self, now_ms: int) -> bytes:
+        return self.clock.date(now_ms) if self.clock else b""
+
+    def _resumed(self, place: KeyRef, since: bytes, seen_ms: int, now_ms: int) -> TtlStart:
+        """Return the start of a lease that was written some time before this node saw it."""
+        if not is_dated(since):
+            self.prolonged += 1
+            return since, seen_ms, False
+        if self.clock is None:
+            if not self._awaiting_clock:
+                self._clock_due_ms = now_ms + CLOCK_WAIT_MS
+            self._awaiting_clock[place] = None
+            return since, seen_ms, True
+        age_ms, may_be_older = self.clock.age_ms(since, now_ms)
+        self.prolonged += may_be_older
+        return since, min(seen_ms, now_ms - age_ms), False
+
+    def resume_leases(self, now_ms: int) -> None:
+        """Correct the timers of some leases that this node met before it knew the time."""
+        waiting = self._awaiting_clock
+        if self.clock is None:
+            if self._clock_due_ms is not None and now_ms >= self._clock_due_ms:
+                self.prolonged, self._clock_due_ms = self.prolonged + len(waiting), None
+            return
+        for _ in range(min(len(waiting), LEASES_PER_TICK)):
+            (partition, key), _ = waiting.popitem()
+            self.age_ms(partition, key, self.register(partition, key).content, now_ms)
+            self.registers.changed[key] = partition
+        if not waiting:
+            waiting.clear()  # frees the dict's table
+
+    def raise_floor(self, floor: int) -> list[PersistVotes]:
+        """Make all later writes exceed the version `floor`. Return the records to log."""
+        rows = []
+        for partition in list(filter(self.votes_for, self.voting)):
+            meta = self.meta(partition)
+            watermark = meta.watermark.merged(Watermark(version=floor))
+            rows.append(self.store(partition, meta._replace(watermark=watermark)))
+        return [self.registers.put(rows)] if rows else []
 
     def is_estimated(self, place: KeyRef) -> bool:
         """True if a key's TTL start time is a guess, so other replicas must confirm its expiry."""

@@ -33,7 +33,7 @@ from dynamo_ray.core.exact.ballots import (
     split_register,
     with_new_acceptor_id,
 )
-from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
+from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
     PartitionMeta,
@@ -44,6 +44,7 @@ from dynamo_ray.core.exact.metadata import (
 from dynamo_ray.core.exact.recovery_pace import RecoveryPace
 from dynamo_ray.core.exact.registers import PAGE_KEYS, Row
 from dynamo_ray.core.exact.validity import is_valid_page
+from dynamo_ray.core.exact.version_floors import jumped
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Wake
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -221,7 +222,7 @@ class VoteRecovery:
                 out += self._begin(partition, now_ms)
         for partition, recovery in list(self._recoveries.items()):
             if self._has_all_that_remains(partition, recovery):
-                out.append(self._recover_with_loss(partition, recovery))
+                out.append(self._recover_with_loss(partition, recovery, now_ms))
             elif recovery.unlogged is not None:
                 recovery.advanced_ms = now_ms  # it needs no other node, so it is not stalled
             elif now_ms - recovery.since_ms > RETRY_MS:
@@ -322,7 +323,7 @@ class VoteRecovery:
             return []
         recovery.copied.add(node)
         if self._has_all_that_remains(partition, recovery):
-            return [self._recover_with_loss(partition, recovery)]
+            return [self._recover_with_loss(partition, recovery, now_ms)]
         is_enough = not self._may_lose(partition) and len(recovery.copied) >= self.needed
         return self._on_copied(partition, recovery) if is_enough else []
 
@@ -405,7 +406,7 @@ class VoteRecovery:
         self._recoveries[partition] = recovery = Recovery(acceptor_ids, now_ms)
         self._stalled_ms.pop(partition, None)
         if self._has_all_that_remains(partition, recovery):
-            yield self._recover_with_loss(partition, recovery)
+            yield self._recover_with_loss(partition, recovery, now_ms)
         else:
             self._request_from_others(partition, recovery, frozenset())
 
@@ -426,10 +427,12 @@ class VoteRecovery:
         )
         self.pace.add(node, request)
 
-    def _recover_with_loss(self, partition: int, recovery: Recovery) -> PersistVotes:
+    def _recover_with_loss(self, partition: int, recovery: Recovery, now_ms: int) -> PersistVotes:
         """Rebuild a partition's Paxos state from the surviving copies, which may lack writes."""
         assert self._may_lose(partition)
-        # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
+        # Version numbers jump, so those of lost writes are not reused.
+        clock, offset_ms = self._acceptor.clock, self._acceptor.wall_offset_ms or 0
+        wall_ms = clock.wall_ms(now_ms) if clock else now_ms + offset_ms
         own = self._acceptor.registers.maps[partition]
         meta = self._acceptor.meta(partition)
         removed_below = recovery.add_current_spares(meta.watermark)
@@ -445,11 +448,11 @@ class VoteRecovery:
         assert recovery.meta is not None
         watermark, ballot = recovery.meta.watermark, make_ballot(recovery.acceptor_ids, 0, self._me)
         recovery.meta = recovery.meta._replace(
-            watermark=watermark._replace(version=watermark.version + VERSION_GAP)
+            watermark=watermark._replace(version=jumped(watermark.version, wall_ms))
         )
         for key, register in recovery.registers.items():
             content = decode_content(decode_register(register).content)
-            later = content._replace(version=content.version + VERSION_GAP).to_bytes()
+            later = content._replace(version=jumped(content.version, wall_ms)).to_bytes()
             recovery.registers[key] = Register(ballot, ballot, later).to_bytes()
         return self._begin_voting(partition, recovery)
 

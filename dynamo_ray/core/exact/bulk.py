@@ -153,7 +153,10 @@ class BulkProposer(Proposer):
         conditional = self.next_ballot(b"") if quorum <= 2 else b""
         following = self.next_ballot(b"")
         keys = self._prepared, self._rounds, self._in_bulk
-        state = ProposerState(*keys, conditional, following, now_ms, self.wall_ms, self._page_bytes)
+        date = self._acceptor.date(now_ms) if any(message.ttls_ms) else b""
+        state = ProposerState(
+            *keys, conditional, following, now_ms, self.wall_ms, self._page_bytes, date
+        )
         proposals = self.rules.propose(self._acceptor, message, _unique_rows(message.keys), state)
         if not proposals:
             return None

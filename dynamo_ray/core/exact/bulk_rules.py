@@ -42,6 +42,7 @@ from dynamo_ray.core.exact.metadata import PartitionMeta
 from dynamo_ray.core.exact.registers import KeyRef, Updates
 from dynamo_ray.core.exact.requests import operation_at
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_request
+from dynamo_ray.core.exact.version_floors import floor_of
 from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
@@ -69,6 +70,7 @@ class ProposerState(NamedTuple):
     now_ms: int
     wall_ms: int
     max_bytes: int
+    date: bytes = b""  # for leases
 
 
 class BulkRules:
@@ -147,6 +149,8 @@ def _propose(
     if age_ms is None or len(held.done) >= MAX_BULK_IDS * ENTRY.size:
         return None
     before = expired(held) if held.is_expired(age_ms) else held
+    if (floor := floor_of(meta.watermark.version)) or state.date:
+        operation = operation._replace(floor=floor, date=state.date)
     after, result = apply(before, operation)
     # A get must commit the expiry that it finds, so it is a write of the tombstone.
     commits_expiry = operation.kind == Kind.GET and not operation.id and before is not held

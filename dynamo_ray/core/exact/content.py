@@ -12,6 +12,7 @@ import struct
 from bisect import bisect_left
 from typing import NamedTuple
 
+from dynamo_ray.core.exact.version_floors import VERSION_GAP as VERSION_GAP
 from dynamo_ray.core.messages.exact import (
     IF_INTEGER,
     IF_PRESENT,
@@ -27,7 +28,6 @@ ID_BYTES = 16
 TIME = struct.Struct(">Q")
 ID_RETENTION_MS = 60_000
 MAX_RECENT_IDS = 1024
-VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a restore
 NO_SUM = -(1 << 63)
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
 # HEAD: flags, version, lifetime in ms, id of the write that set the lifetime, greatest id no longer
@@ -56,6 +56,10 @@ class ExactOperation(NamedTuple):
     settled_ms: int = 0
     """All operations that the client started before this time have finished."""
     again: bool = False
+    floor: int = 0
+    """A number that the new version must exceed (version_floors.py). The proposer sets it."""
+    date: bytes = b""
+    """The date for a lease (core/membership/lease_dates.py). The proposer sets it if it can."""
 
 
 class Result(NamedTuple):
@@ -74,7 +78,7 @@ class Content(NamedTuple):
     version: int = 0
     ttl_ms: int = 0
     since: bytes = NO_ID
-    """The id of the operation that set the lifetime. Unlike a version, it is always unique."""
+    """The unique id of the operation that set the lifetime. A lease's may begin with a date."""
     forgotten: bytes = NO_ID
     done: bytes = b""
     has_no_margin: bool = False
@@ -203,13 +207,14 @@ def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]
 
 def _apply_write(content: Content, operation: ExactOperation) -> Content | Outcome:
     kind, given, condition, ttl_ms, id_, *_ = operation
-    definition, version = OPERATIONS.get(kind), content.version + 1
+    definition, version = OPERATIONS.get(kind), max(content.version, operation.floor) + 1
     if definition is None or definition.new_value is None:
         return Outcome.REFUSED
     if kind == Kind.RESTORE:
         if content.has_history and content.version >= (condition or 0):
             return Outcome.REFUSED
-        version = max(version, (condition or 0) + VERSION_GAP)
+        if not 0 < (condition or 0) < operation.floor:
+            version = max(version, (condition or 0) + VERSION_GAP)
     elif condition is not None and not _is_met(condition, content):
         return Outcome.REFUSED
     value = definition.new_value(content.value, given)
@@ -221,6 +226,8 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | Outco
     if keeps_lifetime:
         return Content(value, version, *content[2:])
     since, has_no_margin = (id_, definition.for_redis) if ttl_ms else (NO_ID, False)
+    if ttl_ms and not has_no_margin:
+        since = operation.date + since[len(operation.date) :]
     return Content(value, version, ttl_ms, since, content.forgotten, content.done, has_no_margin)
 
 

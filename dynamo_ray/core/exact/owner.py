@@ -33,6 +33,7 @@ from dynamo_ray.core.messages.messages import Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import (
     ALL_ACCEPTED,
     Accept,
+    FloorRaised,
     Forget,
     Forgotten,
     ListBallots,
@@ -47,6 +48,9 @@ from dynamo_ray.core.settings import Settings
 
 TOO_MANY_OPERATIONS = Refused(
     Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
+)
+NOT_ALL_RAISED = Refused(
+    Code.NOT_READY, "the node is moving or recovering some of its exact keys; retry later"
 )
 
 
@@ -201,6 +205,16 @@ class ExactOwner:
         held = decode_content(self.acceptor.register(partition, key).content).value
         return value is not None and (held is None or len(value) > len(held))
 
+    def on_raise_floor(self, to: ReplyTo, floor: int) -> list[Effect]:
+        if type(floor) is not int or not 0 < floor < 1 << 62:
+            return [Reply(to, CORRUPT)]
+        has_all = all(map(self.acceptor.votes_for, self._placement.owned(self._me)))
+        records = self.acceptor.raise_floor(floor)
+        return [
+            *records,
+            *self.registers.reply_after_all(to, FloorRaised() if has_all else NOT_ALL_RAISED),
+        ]
+
     def on_transfer_registers(
         self, to: ReplyTo, page: TransferRegisters, slot: int, generation: int
     ) -> list[Effect]:
@@ -251,6 +265,7 @@ class ExactOwner:
         out: list[Effect] = [*self.acceptor.on_placement(self._placement)]
         if self.acceptor.founding and self._founded_at is None:
             out += self._record_founding()
+        self.acceptor.resume_leases(now_ms)
         out += self.proposer.on_tick(now_ms, unreachable)
         out += self._recovery.on_tick(now_ms, unreachable)
         out += self._spare.on_tick(self._ring, unreachable)

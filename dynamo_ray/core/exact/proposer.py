@@ -39,6 +39,7 @@ from dynamo_ray.core.exact.requests import (
     PendingRequest,
     operation_at,
 )
+from dynamo_ray.core.exact.version_floors import floor_of
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Send, Wake
 from dynamo_ray.core.messages.exact import ExactDone, Operate, Outcome
@@ -421,8 +422,12 @@ class Proposer:
 
     def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:
         current.results, current.applied, content = [], [], before
+        floor = floor_of(self._acceptor.meta(current.place[0]).watermark.version)
         for one in current.waiting:
-            after, answer = apply(content, one.operation)
+            operation = one.operation
+            if floor or operation.ttl_ms:
+                operation = operation._replace(floor=floor, date=self._acceptor.date(self.now_ms))
+            after, answer = apply(content, operation)
             if after is not content:
                 current.applied.append(one)
                 content = after

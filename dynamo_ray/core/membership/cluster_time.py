@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 TOLERANCE_S = 0.5  # a system clock that is this close to the cluster's time is used as it is
 SLEW = 0.01  # how much slower the time runs while most clocks are behind it
@@ -31,6 +31,15 @@ class Reading(NamedTuple):
 
     def nearest(self, offset: float) -> float:
         return min(max(offset, self.low), self.high)
+
+
+def readings_in(
+    report: Mapping[str, Any], sent_s: float, now_s: float
+) -> tuple[Reading, Reading | None]:
+    """Return the system clock and the settled time in a node's reply to a request at `sent_s`."""
+    clock_s, settled_s = report["clock_s"], report["settled_s"]
+    settled = None if settled_s is None else Reading(settled_s - now_s, settled_s - sent_s)
+    return Reading(clock_s - now_s, clock_s - sent_s), settled
 
 
 class ClusterTime:
@@ -67,6 +76,25 @@ class ClusterTime:
             return 0
         offset = self._passed if self.settled is None else min(self._passed, self.settled)
         return int((now_s + offset) * 1000)
+
+    @property
+    def machines(self) -> int:
+        return len(set(self._machines.values()))
+
+    def agreed(self) -> Reading | None:
+        """Return bounds of the time if most machines' clocks agree now, even during probation."""
+        if 2 * len(self._heard()) <= self.machines:
+            return None
+        low, high = self._bounds(self._readings)
+        near = {
+            self._machines[node]
+            for node, one in self._readings.items()
+            if abs(one.nearest(low) - low) <= TOLERANCE_S
+        }
+        if 2 * len(near) <= self.machines:
+            return None
+        settled = low if self.settled is None else self.settled
+        return Reading(min(low, settled), max(high, settled))
 
     def on_nodes(self, machines: Mapping[bytes, Hashable]) -> None:
         """Set the nodes whose clocks count, with the machine of each."""
@@ -105,7 +133,7 @@ class ClusterTime:
             self._readings[self._me] = Reading(own, own)
             settled = own if self.settled is None else self.settled
             self._settled_at[self._me] = Reading(settled, settled)
-        if 2 * len(self._heard()) > len(set(self._machines.values())):
+        if 2 * len(self._heard()) > self.machines:
             self._follow_majority(now_s)
         if self._current is not None:
             self._settle(now_s, self._current)
@@ -146,7 +174,7 @@ class ClusterTime:
 
     def _majority(self, offsets: Iterable[tuple[float, bytes]]) -> float:
         """Return the first of the nodes' `offsets` up to which they represent most machines."""
-        heard, missing = self._heard(), len(set(self._machines.values())) / 2
+        heard, missing = self._heard(), self.machines / 2
         for offset, node in offsets:
             missing -= 1 / heard[self._machines[node]]
             if missing < -1e-9:

@@ -16,13 +16,20 @@ from collections.abc import Collection
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Refused
-from dynamo_ray.core.messages.paxos import Accept, CompareRegisters, Forget, MissedWrites, Vote
+from dynamo_ray.core.messages.paxos import (
+    Accept,
+    CompareRegisters,
+    Forget,
+    MissedWrites,
+    RaiseFloor,
+    Vote,
+)
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import Confirm, Reap
 from dynamo_ray.core.messages.unions import CoordinatorRequest, NodeRequest
 
 _Keyed = CoordinatorRequest | Accept | Vote | Forget  # these have a partition for each key
-_RingWide = Confirm | Reap | Range | CompareRegisters | MissedWrites
+_RingWide = Confirm | Reap | Range | CompareRegisters | MissedWrites | RaiseFloor
 
 ANY_EPOCH = b""
 OTHER_EPOCH = Refused(

@@ -233,3 +233,16 @@ class MissedWrites:
     partitions: Sequence[int]
     ballots: Sequence[bytes]
     sizes: Sequence[int]
+
+
+@value
+class RaiseFloor:
+    """A restore's request that a node's later writes exceed a version, in all its partitions."""
+
+    KIND: ClassVar[int] = 110
+    floor: int
+
+
+@value
+class FloorRaised:
+    KIND: ClassVar[int] = 111

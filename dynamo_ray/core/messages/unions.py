@@ -24,11 +24,13 @@ from dynamo_ray.core.messages.paxos import (
     Ballots,
     CompareRegisters,
     CutoffSet,
+    FloorRaised,
     Forget,
     Forgotten,
     ListBallots,
     ListRegisters,
     MissedWrites,
+    RaiseFloor,
     RecoveredRegisters,
     RecoverRegisters,
     RegisterDigests,
@@ -75,7 +77,9 @@ DataRequest = Mint | Merge | Fetch
 AcceptorRequest = Accept | Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
 """The messages that the owners of exact keys send to each other."""
 HealingRequest = CompareRegisters | ListRegisters | MissedWrites
-ExactRequest = AcceptorRequest | HealingRequest | Operate | FetchExact | TransferRegisters
+ExactRequest = (
+    AcceptorRequest | HealingRequest | Operate | FetchExact | TransferRegisters | RaiseFloor
+)
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
 FingerprintRequest = CompareLeaves | ListFingerprints | FetchBlock
 RepairRequest = FingerprintRequest | ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
@@ -86,7 +90,13 @@ NodeRequest = DataRequest | ExactRequest | RepairRequest | BlockRequest | Copy |
 
 AcceptorReply = Accepted | Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
 ExactReply = (
-    AcceptorReply | RegisterDigests | ExactDone | FetchedExact | RegistersTransferred | Notices
+    AcceptorReply
+    | RegisterDigests
+    | ExactDone
+    | FetchedExact
+    | RegistersTransferred
+    | Notices
+    | FloorRaised
 )
 ComparisonReply = LeafDigests | FingerprintList | Compared | SubtreeDigests | Enumerated
 RepairReply = ComparisonReply | Confirmed | Offered | TransferCommitted

@@ -44,7 +44,7 @@ from dynamo_ray.core.messages.messages import (
     Mint,
     Refused,
 )
-from dynamo_ray.core.messages.paxos import RecoverRegisters, TransferRegisters
+from dynamo_ray.core.messages.paxos import RaiseFloor, RecoverRegisters, TransferRegisters
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
@@ -287,6 +287,8 @@ class Node:
             return [Reply(to, EXACT_NOT_READY)]
         if isinstance(message, HealingRequest):
             return [Reply(to, self.healer.answer(message, now_ms))]
+        if isinstance(message, RaiseFloor):
+            return self.exact.on_raise_floor(to, message.floor)
         if not isinstance(message, TransferRegisters):
             refusal_if_full = self.admission.exact_refusal(message)
             return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]

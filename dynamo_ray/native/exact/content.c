@@ -151,7 +151,8 @@ static bool restore(const Content *before, const Write *write, Content *after) {
     int64_t saved = write->has_condition ? write->condition : 0;
     bool has_history = before->value.ptr != NULL || before->done.size > 0;
     if (has_history && (saved < 0 || before->version >= (uint64_t)saved)) return false;
-    if (saved > -(int64_t)VERSION_GAP)
+    bool is_below_floor = saved > 0 && (uint64_t)saved < write->floor;
+    if (!is_below_floor && saved > -(int64_t)VERSION_GAP)
         after->version = Py_MAX(after->version, (uint64_t)saved + VERSION_GAP);
     after->value = write->value;
     return true;
@@ -165,6 +166,7 @@ bool apply_write(const Content *before, const Write *write, Written *written) {
     bool is_conditional = write->has_condition && write->kind != EXACT_RESTORE;
     if (is_conditional && !is_met(write->condition, before)) return false;
     *after = tombstone_after(before);
+    if (write->floor > before->version) after->version = write->floor + 1;
     switch (write->kind) {
         case EXACT_DELETE: break;
         case EXACT_PUT:
@@ -192,8 +194,11 @@ bool apply_write(const Content *before, const Write *write, Written *written) {
         after->has_no_margin = before->has_no_margin;
     } else if (after->value.ptr != NULL && write->ttl_ms) {
         after->ttl_ms = write->ttl_ms;
-        after->since = write->id.ptr;
+        after->since = memcpy(written->since, write->id.ptr, OPERATION_ID_SIZE);
         after->has_no_margin = write->kind == EXACT_SET || write->kind == EXACT_EXPIRE;
+        if (!after->has_no_margin)
+            memcpy(written->since, write->date.ptr,
+                   Py_MIN(write->date.size, sizeof written->since));
     }
     store_result(written, write, sum);
     prune(written);

@@ -15,8 +15,8 @@ typedef struct {
 
 /* An ExactOperation that is not a retry. */
 typedef struct {
-    uint64_t kind, ttl_ms, settled_ms;
-    Slice value, id;
+    uint64_t kind, ttl_ms, settled_ms, floor;
+    Slice value, id, date;
     bool has_condition;
     int64_t condition;
 } Write;
@@ -25,6 +25,7 @@ typedef struct {
 typedef struct {
     Content content;
     uint8_t done[MAX_BULK_IDS * CONTENT_ENTRY], forgotten[OPERATION_ID_SIZE];
+    uint8_t since[OPERATION_ID_SIZE];
     char sum[EXACT_MAX_DIGITS + 2];
 } Written;
 

@@ -8,7 +8,7 @@ enum { KINDS = PARTITION_COLUMN + 1, VALUES, CONDITIONS, TTLS, IDS, COLUMNS }; /
 typedef struct {
     Acceptor acceptor;
     PyObject *prepared, *in_rounds, *in_bulk, *columns, *settled_ms;
-    Slice conditional, following;
+    Slice conditional, following, date;
     long long now_ms, wall_ms, bytes_left;
 } Proposer;
 
@@ -94,6 +94,9 @@ static PyObject *propose_write(Proposer *proposer, Py_ssize_t row, PyObject *pla
     Write write;
     Written written;
     if (!read_write(proposer, row, &write) || write.id.ptr == NULL) return NULL;
+    uint64_t removed = own->watermark.version;
+    write.floor = removed >= TIMED_VERSIONS ? removed - removed % FLOOR_STEP : 0;
+    write.date = proposer->date;
     bool is_get = write.kind == EXACT_GET; /* proposed only if it must commit an expiry */
     if (is_get) write.id.ptr = NO_ID;
     if (is_ahead(&write, proposer->wall_ms)) return NULL;
@@ -146,11 +149,11 @@ static PyObject *propose_row(Proposer *proposer, Py_ssize_t row) {
 PyObject *propose(PyObject *Py_UNUSED(module), PyObject *args) {
     Proposer self;
     PyObject *rows;
-    if (!PyArg_ParseTuple(args, "O&O!OO!(O!OOO&O&LLL)", as_acceptor, &self.acceptor, &PyTuple_Type,
-                          &self.columns, &self.settled_ms, &PyTuple_Type, &rows, &PyDict_Type,
-                          &self.prepared, &self.in_rounds, &self.in_bulk, as_slice,
+    if (!PyArg_ParseTuple(args, "O&O!OO!(O!OOO&O&LLLO&)", as_acceptor, &self.acceptor,
+                          &PyTuple_Type, &self.columns, &self.settled_ms, &PyTuple_Type, &rows,
+                          &PyDict_Type, &self.prepared, &self.in_rounds, &self.in_bulk, as_slice,
                           &self.conditional, as_slice, &self.following, &self.now_ms, &self.wall_ms,
-                          &self.bytes_left))
+                          &self.bytes_left, as_slice, &self.date))
         return NULL;
     Py_ssize_t count = PyTuple_GET_SIZE(self.columns) == COLUMNS ? row_count(self.columns) : -1;
     PyObject *proposals = PyList_New(0);

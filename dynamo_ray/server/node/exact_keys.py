@@ -15,6 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node.census import Census, scan_registers
@@ -24,6 +25,7 @@ from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.storage.errors import StorageError
 
+WARN_EVERY_MS = 60_000
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -37,7 +39,8 @@ class ExactKeyDriver:
         self._is_marking = self._has_begun = False
         self._waiting: list[PersistVotes] = []
         """Log records with Paxos votes, held back until the marker file VOTED has been written."""
-        self._synced = 0
+        self._synced = self._next_warning_ms = 0
+        member.time.on_update = self._on_time
         self._has_lost_view = not registers.is_new and not log.storage.had_view
         self.owner: ExactOwner | None = None
         """The Paxos state machine for linearizable keys, or None until this node starts voting."""
@@ -51,6 +54,7 @@ class ExactKeyDriver:
             doubted_partitions = frozenset(range(placement.ring.partitions))
         self.owner = ExactOwner(member.me, member.settings, placement, registers.maps)
         self.owner.acceptor.wall_offset_ms = wall_ms() - monotonic_ms()
+        self._on_time()
         begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
         self.blocks_view_save = self._has_lost_view and bool(begun)
         self._log.node.begin_exact(self.owner)
@@ -88,13 +92,31 @@ class ExactKeyDriver:
     def on_tick(self) -> None:
         if self._has_marker:
             self._registers.on_tick()
+        acceptor = self.owner.acceptor if self.owner is not None else None
+        if acceptor and acceptor.prolonged and monotonic_ms() >= self._next_warning_ms:
+            _log.warning(
+                "%d exact keys may expire late, by up to their whole lifetime, because no two"
+                " clocks confirm their age after a restart or transfer; delete any that must end"
+                " sooner",
+                acceptor.prolonged,
+            )
+            acceptor.prolonged, self._next_warning_ms = 0, monotonic_ms() + WARN_EVERY_MS
+
+    def _on_time(self) -> None:
+        if self.owner is not None:
+            time = self._member.time.machine
+            agreed = time.agreed()
+            self.owner.acceptor.clock = agreed and LeaseClock(agreed, time.machines == 1)
 
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
         live = self._census.count(wall_ms()).status()
         healer = self._log.node.healer
         healing = healer.status() if healer is not None else {"unhealed": 0, "healed": 0}
-        return {"exact": {**self._registers.status(), **live, **healing, "without_votes": without}}
+        metadata = self.owner.acceptor.metadata.values() if self.owner is not None else ()
+        watermark = max((meta.watermark.version for meta in metadata), default=0)
+        votes = {"without_votes": without, "watermark": watermark}
+        return {"exact": {**self._registers.status(), **live, **healing, **votes}}
 
     def _on_synced(self, position: int) -> None:
         self.blocks_view_save, self._synced = False, position

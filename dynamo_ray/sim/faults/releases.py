@@ -19,6 +19,7 @@ from dynamo_ray.core.messages.paxos import (
     Accept,
     Forget,
     ListBallots,
+    RaiseFloor,
     RecoverRegisters,
     SetCutoff,
     TransferRegisters,
@@ -49,6 +50,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     Accept.KIND: Level.BULK_ROUNDS,
     BOOKMARKS: Level.EARLY_REMOVAL,
     **{one.KIND: Level.BLOCKS for one in get_args(HealingRequest)},
+    RaiseFloor.KIND: Level.BLOCKS,
     MISSED: Level.BLOCKS,
     **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),
 }

@@ -266,7 +266,7 @@ def test_recovering_node_keeps_its_write_that_a_copy_cannot_show_to_be_deleted(i
     rows = ([b"k"], [older]) if is_in_spare else ([], [])
     recovery = owner._recovery._recoveries[0] = Recovery(meta.acceptor_ids, 0)
     recovery.spares.append((b"other", b"", RecoveredRegisters(*rows, spare.to_bytes(), b"", True)))
-    owner._recovery._recover_with_loss(0, recovery)
+    owner._recovery._recover_with_loss(0, recovery, 0)
     assert owner.acceptor.register(0, b"k").content.endswith(b"value")
 
 
