@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
@@ -165,11 +164,14 @@ async def _write_dump(
     Dumps the linearizable keys if `exact` is set, and otherwise the eventually consistent ones.
     Returns roughly how many linearizable keys were left out, or 0 if `exact` or `prefix` is set.
     """
+    from dynamo_ray.admin.clock import clock_of
     from dynamo_ray.admin.scan import open_reader
+
+    clock = await clock_of(connection.client.session, connection.credentials)
 
     def write(page: Any) -> None:
         limits = connection.client.session.settings.limits
-        table = _exact_table(page) if exact else _table(page, limits.value_bytes)
+        table = _exact_table(page, clock()) if exact else _table(page, clock(), limits.value_bytes)
         sink.write(table)
         counts["keys"] += len(table["key"]) if exact else table["sibling"].count(0)
         counts["values"] += len(table["value"])
@@ -215,14 +217,13 @@ async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator
         yield rows
 
 
-def _table(page: partition_scan.Rows, value_bytes: int) -> Table:
+def _table(page: partition_scan.Rows, now_ms: int, value_bytes: int) -> Table:
     from dynamo_ray.client.results import Found
     from dynamo_ray.codecs.add_ons import SHARED
     from dynamo_ray.core.versions.columns import Shape, rows_with
     from dynamo_ray.core.versions.version import never_expires
     from dynamo_ray.native.columns import shapes_of, values_of
 
-    now_ms = time.time_ns() // 1_000_000
     shapes = shapes_of(page.states, now_ms, SHARED.magic)
     is_live = list(map(Shape.LIVE.__eq__, shapes))
     states = list(compress(page.states, is_live))
@@ -281,8 +282,7 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
     ]
 
 
-def _exact_table(rows: Sequence[ExactRow]) -> Table:
-    now_ms = time.time_ns() // 1_000_000
+def _exact_table(rows: Sequence[ExactRow], now_ms: int) -> Table:
     return {
         "key": [row.key for row in rows],
         "value": [row.value for row in rows],

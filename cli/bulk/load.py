@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -37,6 +36,7 @@ from ..options import (
 from .distinct import DuplicateCounter
 
 if TYPE_CHECKING:
+    from dynamo_ray.admin.clock import Clock
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.bulk_write import BulkInput, Tally
 
@@ -123,8 +123,9 @@ async def load(
     try:
         async with connected(target) as connection:
             name = "" if target.address else connection.client.session.config.name
+            clock = _lazy_clock(connection)
             # In a thread, because a pipe may block before its first byte.
-            open_input = partial(_source, path, rows, writing.exact, connection)
+            open_input = partial(_source, path, rows, writing.exact, connection, clock)
             source = await bulk_write.in_daemon_thread(open_input)
             progress = render.Progress("would load" if dry_run else "loading", source.total)
 
@@ -142,7 +143,7 @@ async def load(
                     else:
                         client: Any = connection.client
                         if writing.exact:
-                            client = ExactWriter(client, writing.if_absent)
+                            client = ExactWriter(client, writing.if_absent, clock)
                         else:
                             client = bulk_write.ExpiryWriter(client)
                         client = KeyRecorder(client, written)
@@ -163,7 +164,21 @@ async def load(
         raise SystemExit(Exit.FAILED)
 
 
-def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess) -> Source:
+def _lazy_clock(connection: ClusterAccess) -> Clock:
+    """Return the cluster's clock. Its first use asks the nodes, and must be in another thread."""
+    from dynamo_ray.admin.clock import clock_of
+
+    loop = asyncio.get_running_loop()
+
+    @cache
+    def clock() -> Clock:
+        asking = clock_of(connection.client.session, connection.credentials)
+        return asyncio.run_coroutine_threadsafe(asking, loop).result()
+
+    return lambda: clock()()
+
+
+def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess, clock: Clock) -> Source:
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
     from .part_files import open_source
@@ -179,7 +194,7 @@ def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess) -> S
     source = open_source(path, form, columns, bounds)
     if len(keys) > 1:  # of a repeated option, users may expect only the last to count
         source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
-    return WholeDump(source)
+    return WholeDump(source, clock, exact)
 
 
 def _column_name(name: str | None) -> str | None:
@@ -292,8 +307,8 @@ def _resume_advice(tally: Tally, skipped: int) -> str:
 class ExactWriter:
     """An adapter that gives `load` a `put_many` method which writes exact (linearizable) keys."""
 
-    def __init__(self, client: AsyncClient, if_absent: bool) -> None:
-        self._client, self._if_absent = client, if_absent
+    def __init__(self, client: AsyncClient, if_absent: bool, clock: Clock) -> None:
+        self._client, self._if_absent, self._clock = client, if_absent, clock
 
     async def put_many(
         self,
@@ -317,8 +332,7 @@ class ExactWriter:
         expiries = expiries_ms or {}
         expiring = [key for key in items if key in expiries and key not in failures]
         options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
-        now_s = time.time()
-        left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
+        left_s = {key: (expiries[key] - self._clock()) / 1000 for key in expiring}
         # A Redis client may have set a longer lifetime than a put accepts.
         left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
         puts = {

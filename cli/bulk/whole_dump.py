@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
@@ -22,6 +21,10 @@ IN_MEMORY_BYTES = 16 * 1024 * 1024
 MIXED = (
     "the input joins dumps of ordinary and of exact keys; load them separately, the exact one "
     "with --exact"
+)
+LOCKS = (
+    "locks that were held at the dump, which are not loaded; to keep fencing numbers rising in"
+    " another cluster, restore a backup instead"
 )
 SOME_SIBLINGS = "keys that get only some of their dumped siblings, in place of all their values"
 
@@ -44,8 +47,9 @@ class _Siblings:
 class WholeDump(Source):
     """A source that holds back the items of `source` from its first dumped row to its end."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, clock: Callable[[], int], is_exact: bool = False) -> None:
         super().__init__(source.total)
+        self._clock, self._is_exact = clock, is_exact
         self._source, self.notes = source, source.notes
         self._share = 1.0  # of the items read, those that have been passed on
         self._siblings: dict[bytes, _Siblings] = {}
@@ -89,8 +93,11 @@ class WholeDump(Source):
 
     def _placed(self, item: DumpItem) -> BulkInput:
         """Make a key's first row replace the stored values, whichever sibling that row is."""
-        if 0 < item.expiry_ms <= time.time_ns() // 1_000_000:
+        if 0 < item.expiry_ms <= self._clock():
             self.notes[EXPIRED] += 1
+            return Omitted(repr(item.key))
+        if self._is_exact and item.expiry_ms and _is_lock(item):
+            self.notes[LOCKS] += 1
             return Omitted(repr(item.key))
         loaded = self._siblings.pop(item.key, None)
         if item.siblings == 1:
@@ -103,6 +110,12 @@ class WholeDump(Source):
             return Omitted(repr(item.key))
         loaded.hashes.add(code)
         return Item(item.key, item.value, len(loaded.hashes) > 1, item.expiry_ms)
+
+
+def _is_lock(item: Item) -> bool:
+    from dynamo_ray.admin.exact import is_lock  # loads pyarrow
+
+    return is_lock(item.key, item.value, item.expiry_ms)
 
 
 def _as_row(item: BulkInput) -> tuple[Any, ...]:

@@ -5,13 +5,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import closing
 
 from dynamo_ray.admin.node_connections import NodeConnections, json_in
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.cluster_time import ClusterTime, Reading, readings_in
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_CLOCK, STATUSED
 from dynamo_ray.process import runtime
+from dynamo_ray.wire.keys import Credentials
 
 Clock = Callable[[], int]
+
+
+async def clock_of(session: Session, credentials: Credentials) -> Clock:
+    with closing(NodeConnections(session.placement(), credentials)) as nodes:
+        return await cluster_clock(nodes)
 
 
 async def cluster_clock(nodes: NodeConnections) -> Clock:

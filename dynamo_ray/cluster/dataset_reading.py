@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -76,10 +75,10 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
         async with open_reader(session, credentials) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
-            size, has_shared = 0, False
+            size, has_shared, clock = 0, False, await reader.clock()
             for partition in partitions:
                 async for rows in reader.states(partition, read.prefix):
-                    now_ms = time.time_ns() // 1_000_000
+                    now_ms = clock()
                     for key, state in zip(rows.keys, rows.states, strict=True):
                         if not (siblings := shown_at(state, now_ms)):
                             continue

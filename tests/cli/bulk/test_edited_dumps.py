@@ -18,6 +18,7 @@ from cli.bulk.items import Columns, SizeLimits
 from cli.bulk.part_files import open_source
 from cli.bulk.whole_dump import WholeDump
 from dynamo_ray.client.bulk_write import Item, Refusal
+from dynamo_ray.process.runtime import wall_ms
 
 STORED = Path(__file__).parents[2] / "stored"
 LATER = 4102444800123
@@ -52,7 +53,7 @@ def load(tmp_path):
         lines = [x if isinstance(x, bytes) else json.dumps(x).encode() + b"\n" for x in lines]
         (file := tmp_path / name).write_bytes(b"".join(lines))
         keys = {}
-        for one in WholeDump(open_source(file, None, Columns(**options), SizeLimits())):
+        for one in WholeDump(open_source(file, None, Columns(**options), SizeLimits()), wall_ms):
             assert may_refuse or not isinstance(one, Refusal)
             if isinstance(one, Item):
                 kept = keys.get(one.key, [(one.key, b"old", 0)]) if one.beside else []

@@ -327,6 +327,34 @@ def test_each_sibling_keeps_its_expiry_and_the_file_stays_private(
     assert min(expiries(start).values()) > before["brief"]
 
 
+@pytest.mark.parametrize("kind", [(), ("--exact",)])
+def test_dump_and_load_judge_expiry_by_the_clusters_time(dr, carts, tmp_path, monkeypatch, kind):
+    from dynamo_ray.admin import clock
+
+    async def later(nodes):
+        now = await real(nodes)
+        return lambda: now() + 2_000_000
+
+    real, file = clock.cluster_clock, str(tmp_path / "dump.ndjson")
+    dr("put", "timed", "v", "--ttl", "1000", *kind)
+    dr("dump", file, "--prefix", "timed", *kind)
+    assert dr("load", file, "--json", *kind).json["objects"] == 1
+    before = dr("dump", "-", "--prefix", "timed", *kind).lines[1]["expiry_ms"]
+    monkeypatch.setattr(clock, "cluster_clock", later)
+    assert dr("load", file, "--json", *kind).json["objects"] == 0
+    rows = dr("dump", "-", "--prefix", "timed", *kind).lines[1:]
+    assert [row["expiry_ms"] > before + 1_000_000 for row in rows] == [True] * len(kind)
+
+
+def test_load_creates_no_lock(dr, carts, tmp_path):
+    file = str(tmp_path / "dump.ndjson")
+    dr("put", "dumped-lock", "host:12:0123abcd", "--exact", "--ttl", "1000")
+    dr("dump", file, "--prefix", "dumped-lock", "--exact")
+    dr("delete", "dumped-lock", "--exact")
+    assert "locks that were held" in dr("load", file, "--exact").err
+    assert dr("get", "dumped-lock", "--exact").code == 3
+
+
 def test_exact_rows_at_the_end_of_a_long_dump_stop_the_load_before_any_write(
     dr: Command, carts: Threaded
 ) -> None:

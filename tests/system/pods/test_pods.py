@@ -58,8 +58,7 @@ def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels,
     # Without labels, the first pod is drained to a spare. The second ends too soon for that, and
     # the others end before their successors begin.
     drains = [1 if labels[0] else 10 * WAIT_S, 1, 1]
-    pods = [platform.worker(*one, empty_dir=True) for one in zip(labels, drains, strict=True)]
-    pods = [pod.ready() for pod in pods]
+    pods = [platform.worker(*x, empty_dir=True).ready() for x in zip(labels, drains, strict=True)]
     said = platform.store(START if labels[0] else f"{START} --spread")
     assert "n1, n2, n3: the data is on a disk that ends with its pod" in said
     with platform.load(keys) as result:
