@@ -10,7 +10,8 @@ writer, sorted by writer id. A row holds:
 4. The sequence numbers of the current elements, sorted and delta-encoded.
 5. Those elements, in the same order.
 
-Storage nodes read the rows too, to decide which clock entries must stay (core/versions/pruning.py).
+Storage nodes read the rows too, to decide which clock entries and expired siblings must stay
+(core/versions/pruning.py and shared_rows.py).
 """
 
 from __future__ import annotations

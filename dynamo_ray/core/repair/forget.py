@@ -34,7 +34,7 @@ def purge(replica: Replica, partition: int, keys: Sequence[bytes], expired_ms: i
     of = replica.maps[partition]
     for key in keys:
         held = of.get(key)
-        if held is None or (state := hide_expired(held, expired_ms)) == held:
+        if held is None or (state := hide_expired(held, expired_ms, keeps_deletes=True)) == held:
             continue
         kept_for = replica.hints.of(key)
         changes.add(partition, key, held, state, kept_for)

@@ -18,6 +18,7 @@ from itertools import filterfalse, pairwise
 from typing import NamedTuple
 from zlib import crc32
 
+from dynamo_ray.core.versions.expiry import DELETED_MS
 from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import (
@@ -140,7 +141,7 @@ class Fingerprints:
             # Owners drop expired keys at different moments, which is no difference to repair.
             if position <= start or is_droppable(states[position[1]], expired_ms):
                 return False
-            return not (wanted.only_deleted and is_live(states[position[1]], 0))
+            return not (wanted.only_deleted and is_live(states[position[1]], DELETED_MS))
 
         return [key for _, key in nsmallest(most, filter(is_needed, unknown))]
 

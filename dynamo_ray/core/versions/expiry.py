@@ -17,6 +17,8 @@ TTL_MAX_MS = 100 * 366 * 24 * 3600 * 1000
 KEEP_TTL = TTL_MAX_MS + 1
 MAX_ENCODED_TTL = TTL_MAX_MS + (1 << 48)
 """The largest valid encoded TTL."""
+DELETED_MS = 1
+"""The expiry of a value that records a delete. Nodes keep it whole, for as long as a tombstone."""
 
 
 def absolute_ttl(expiry_ms: int) -> int:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import NODE_BYTES
 from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, is_mark, visible_state
+from dynamo_ray.core.versions.expiry import DELETED_MS
 from dynamo_ray.core.versions.pruning import (
     IN_USE,
     idle_since_ms,
@@ -100,15 +101,16 @@ def garbage_in(states: Mapping[bytes, bytes], keys: Iterable[bytes], due: Due) -
 
 def fate_of(state: bytes, due: Due) -> Fate | None:
     if state[_KIND] == _VALUE and state.startswith(SIMPLE_HEAD):
-        if not 0 < int.from_bytes(state[_EXPIRY], "big") <= due.expired_ms:
+        if not 0 < int.from_bytes(state[_EXPIRY], "big") <= max(DELETED_MS, due.expired_ms):
             return None  # most keys
     if is_droppable(state, due.expired_ms):
         return Fate.DROPPABLE
     held = decode(state)
-    if any(x.kind == Kind.VALUE and 0 < x.expiry_ms <= due.expired_ms for x in held.versions):
+    expiries = [one.expiry_ms for one in held.versions if one.kind == Kind.VALUE]
+    if any(DELETED_MS < one <= due.expired_ms for one in expiries):
         return Fate.EXPIRED
     writers = {*held.clock.vector, *(dot.writer for dot in held.clock.beyond)}
-    if is_live(state, 0):
+    if is_live(state, DELETED_MS):
         return Fate.LONG_CLOCK if len(writers) > 1 else None
     expiry_ms = max((x.expiry_ms for x in held.versions if x.kind == Kind.PURGED), default=0)
     if expiry_ms and expiry_ms > due.expired_ms:  # purged by a wrong clock; others have the value
@@ -208,4 +210,5 @@ def is_collectable(state: State, limit_ms: int) -> bool:
 
 
 def _end_ms(version: Version) -> int:
-    return version.wall_ms if version.kind == Kind.TOMBSTONE else version.expiry_ms
+    is_delete = version.kind == Kind.TOMBSTONE or version.expiry_ms == DELETED_MS
+    return version.wall_ms if is_delete else version.expiry_ms

@@ -25,13 +25,12 @@ from zlib import crc32
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Clock, Dot, clock
 from dynamo_ray.core.versions.duplicate_puts import is_mark, marks_of
+from dynamo_ray.core.versions.shared_rows import KNOWN_FORMAT, SHARED_MAGIC
 from dynamo_ray.core.versions.version import State, decode, digest, encode
 
 DATED = 1 << 62
 PUT_BACK = 1 << 61
 COUNTS = 1 << 24
-RELIES_ON_CLOCK = b"\x00\xffshared\x00"  # the start of a shared value
-_KNOWN_FORMAT = RELIES_ON_CLOCK + b"\x01"
 # The parts of a row in msgpack (crdt/encoding.py). Sizes are looked up by the first byte.
 _ROW, _WAS_IN_CLOCK, _NO_ITEMS = b"\x95\xc4" + bytes((WRITER_BYTES,)), 0xC3, b"\x90\x90"
 _ARRAY_HEAD_SIZES = {0xDC: 3, 0xDD: 5}
@@ -108,7 +107,7 @@ def last_put_back_ms(whole: Clock) -> int:
 
 
 def relies_on_clock(state: State) -> bool:
-    return any(one.payload.startswith(RELIES_ON_CLOCK) for one in state.versions)
+    return any(one.payload.startswith(SHARED_MAGIC) for one in state.versions)
 
 
 def row_checksums(state: State) -> dict[bytes, int] | None:
@@ -118,10 +117,10 @@ def row_checksums(state: State) -> dict[bytes, int] | None:
     """
     rows: dict[bytes, set[int]] = {}
     for one in state.versions:
-        if one.payload.startswith(_KNOWN_FORMAT):
+        if one.payload.startswith(KNOWN_FORMAT):
             for writer, checksum in _rows_in(one.payload):
                 rows.setdefault(writer, set()).add(checksum)
-        elif one.payload.startswith(RELIES_ON_CLOCK):
+        elif one.payload.startswith(SHARED_MAGIC):
             return None
     return {writer: IN_USE if IN_USE in some else sum(some) for writer, some in rows.items()}
 

@@ -26,6 +26,8 @@ from typing import NamedTuple
 from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.clock import clock as compact
+from dynamo_ray.core.versions.expiry import DELETED_MS
+from dynamo_ray.core.versions.shared_rows import KNOWN_FORMAT, still_needed
 
 FORMAT = 1
 HEAD = struct.Struct(">BIII")
@@ -45,7 +47,7 @@ KIND_AT, WALL_AT, EXPIRY_AT, PUT_ID_AT, LENGTH_AT, PAYLOAD_AT = 63, 64, 72, 80, 
 # Slices of a simple state. SIMPLE_EVENT is its only vector entry: the writer id and the counter.
 SIMPLE_WRITER, SIMPLE_COUNTER, SIMPLE_EVENT = slice(13, 43), slice(43, 51), slice(13, 51)
 SIMPLE_DOT_COUNTER, SIMPLE_EXPIRY = slice(55, 63), slice(72, 80)
-NEVER = bytes(8)
+NEVER, _DELETED = bytes(8), DELETED_MS.to_bytes(8, "big")
 # Offsets and slices within the bytes of one version.
 KIND_IN_VERSION, LENGTH_IN_VERSION = 12, 45
 DOT, EXPIRY, PUT_ID = slice(0, 12), slice(21, 29), slice(29, 45)
@@ -257,20 +259,39 @@ def has_value(state: bytes) -> bool:
         return True
     if is_simple(state):
         return state[KIND_AT] == Kind.VALUE and len(state) > PAYLOAD_AT
-    return any(version.kind == Kind.VALUE for version in decode(state).versions)
+    return any(x.kind == Kind.VALUE and x.expiry_ms != DELETED_MS for x in decode(state).versions)
 
 
 def never_expires(state: bytes) -> bool:
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 
 
-def hide_expired(state: bytes, now_ms: int) -> bytes:
-    """Return `state` with every value that has expired by `now_ms` replaced by its hash."""
+def hide_expired(state: bytes, now_ms: int, keeps_deletes: bool = False) -> bytes:
+    """Return `state` with the values that have expired by `now_ms` replaced by their hashes.
+
+    A value stays if a live sibling needs it, or with `keeps_deletes` if its expiry is DELETED_MS.
+    """
     if never_expires(state):
         return state
     versions, now = versions_of(state), max(0, now_ms).to_bytes(8, "big")
-    shown = [_purged_cached(one) if NEVER < one[EXPIRY] <= now else one for one in versions]
+    kept = _DELETED if keeps_deletes else NEVER
+    gone = {one[DOT] for one in versions if kept < one[EXPIRY] <= now}
+    if 0 < len(gone) < len(versions):
+        gone -= _needed_dots(versions, now)
+    shown = [_purged_cached(one) if one[DOT] in gone else one for one in versions]
     return state if shown == versions else _with_versions(state, shown)
+
+
+def _needed_dots(versions: list[bytes], now: bytes) -> set[bytes]:
+    """Return the dots of the expired siblings without which removed items would come back."""
+    shared = [one for one in versions if one.startswith(KNOWN_FORMAT, VERSION.size)]
+    expired = {x[DOT]: x[VERSION.size :] for x in shared if NEVER < x[EXPIRY] <= now}
+    live = [one[VERSION.size :] for one in shared if one[DOT] not in expired]
+    if not live or not expired:
+        return set()
+    needed = still_needed(expired.values(), live)
+    # The record of a delete has no items, and the next compaction must take over its removals.
+    return {x[DOT] for x in shared if x[EXPIRY] == _DELETED or expired.get(x[DOT]) in needed}
 
 
 def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:

@@ -174,6 +174,12 @@ static bool has_expired(const Version *version, uint64_t wall_ms) {
     return version->fields[KIND_IN_VERSION] == VALUE && expiry_ms && expiry_ms <= wall_ms;
 }
 
+/* See core/versions/shared_rows.py. */
+static bool is_shared(Slice payload) {
+    static const char MAGIC[] = "\0\377shared";
+    return payload.size >= sizeof MAGIC && memcmp(payload.ptr, MAGIC, sizeof MAGIC) == 0;
+}
+
 /* Copy a state, with each expired value replaced by its hash. */
 static void write_purged(uint8_t *pos, const State *state, uint64_t wall_ms) {
     memcpy(pos, state->head, (size_t)(state->versions - state->head));
@@ -200,6 +206,7 @@ static int hide_in_state(Pending *req, Slice *bytes, uint64_t wall_ms) {
         if (has_replaced_mark(&state, put_id_of(&version))) return 0; /* rule one-event */
         if (!has_expired(&version, wall_ms)) continue;
         if (version.payload.size > LONG_BYTES) return 0; /* Python caches its hash */
+        if (state.version_count > 1 && is_shared(version.payload)) return 0; /* it may be needed */
         size = size - version.payload.size + VALUE_HASH_SIZE;
         expired++;
     }

@@ -225,7 +225,7 @@ static bool is_needed(const Block *block, const Selection *wanted) {
     uint64_t end = block_end_ms(block);
     StateView view;
     State state;
-    if (wanted->only_deleted && end) return false;
+    if (wanted->only_deleted && end > DELETED_MS) return false;
     if (end == NO_END && block_put_id(block).ptr != NULL) return true; /* most keys */
     read_state(block, &view);
     return !parse_stored_state(&state, &view) || !is_droppable(&state, wanted->expired_ms);

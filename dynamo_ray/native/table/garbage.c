@@ -26,7 +26,8 @@ static bool may_be_backed_up(const uint8_t *writer, const Due *due) {
 static Fate fate_of(const Block *block, const Due *due) {
     uint64_t end = block_end_ms(block), changed = 0, expiry = 0;
     bool is_packed = block_put_id(block).ptr != NULL;
-    if (is_packed && end && !has_passed(end, due->expired_ms)) return NOTHING; /* most keys */
+    if (is_packed && end > DELETED_MS && !has_passed(end, due->expired_ms))
+        return NOTHING; /* most keys */
     StateView view;
     State state;
     read_state(block, &view);
@@ -35,11 +36,11 @@ static Fate fate_of(const Block *block, const Due *due) {
     FOR_EACH_VERSION(version, &state) {
         uint64_t its = read_u64(version.fields + EXPIRY_IN_VERSION);
         uint8_t kind = version.fields[KIND_IN_VERSION];
-        if (kind == VALUE && its && has_passed(its, due->expired_ms)) return EXPIRED;
+        if (kind == VALUE && its > DELETED_MS && has_passed(its, due->expired_ms)) return EXPIRED;
         if (kind == PURGED) expiry = Py_MAX(expiry, its);
         changed = Py_MAX(changed, read_u64(version.fields + WALL_IN_VERSION));
     }
-    if (end) return state.writer_count > 1 ? LONG_CLOCK : NOTHING;
+    if (end > DELETED_MS) return state.writer_count > 1 ? LONG_CLOCK : NOTHING;
     if (expiry && !has_passed(expiry, due->expired_ms)) return NOTHING;
     if (has_passed(Py_MAX(changed, expiry), due->grace_ms)) return DEAD;
     for (size_t i = mark_count(&state); i < state.writer_count; i++)

@@ -5,11 +5,11 @@ from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.garbage import Due, Pruning, pruning_of
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.pruning import (
-    RELIES_ON_CLOCK,
     digest_of_writers,
     idle_since_ms,
     with_dates,
 )
+from dynamo_ray.core.versions.shared_rows import SHARED_MAGIC
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.crdt.logic.header import MAGIC
 from tests.core.histories import dot, seen, state, version, writer
@@ -46,7 +46,7 @@ def test_marks_of_a_busy_key_stay():
 
 
 def test_clock_of_a_shared_value_of_unknown_format_is_pruned_only_after_an_idle_grace_period():
-    assert RELIES_ON_CLOCK == MAGIC
+    assert SHARED_MAGIC == MAGIC
     shared = state(LIVE._replace(payload=MAGIC), also_seen=[dot("b", 1)])
     assert pruning(shared, grace_ms=49_999) is None and pruning(shared, grace_ms=50_000)
 
