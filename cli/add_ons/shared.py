@@ -128,8 +128,8 @@ async def check_plain_write(
     name = shown_siblings(found)[0].type_name
     opened = f"client.shared_{name}(key)" if name else "its shared object"
     if value is None:
-        advice = f"empty it from Python with clear() on {opened}, or add --force to delete the key"
-        advice += " once no program writes it any more"
+        advice = f"empty it from Python with clear() on {opened}, or call its delete_key(), or add"
+        advice += " --force to delete the key once no program writes it any more"
     else:
         advice = f"change it from Python through {opened}, or add --force to overwrite it"
     raise CommandError(

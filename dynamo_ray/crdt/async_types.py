@@ -32,10 +32,9 @@ class _AsyncShared:
         self._key = key
 
     async def delete_key(self) -> None:
-        """Delete the key that stores this shared value, including its record of removed items.
+        """Delete the key that stores this shared value. Items that are added concurrently stay.
 
-        Call this only once no program writes the key any more, because a concurrent writer can
-        bring the deleted items back. `clear` is always safe, but leaves a small value behind.
+        Unlike `clear`, this leaves no value behind, and also works if the value is damaged.
         """
         await self._key.delete()
 

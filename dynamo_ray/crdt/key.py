@@ -12,6 +12,9 @@ compacted by every removal or assignment. Clients announce the compaction of a l
 that only one performs it (crdt/logic/policy.py). With a TTL, every edit compacts or waits for a
 compaction, so that all entries expire together.
 
+A removal that finds its item absent also compacts, because the compaction that removed the item may
+have fewer than W copies. An empty sibling then confirms a large value, so that this happens once.
+
 A retried put may be stored twice. That is harmless, because both copies hold the same entry ids.
 """
 
@@ -19,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import warnings
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -27,20 +31,24 @@ from typing import NamedTuple, Protocol
 from dynamo_ray.client.arguments import Row, put_row
 from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.self_contained import last_expiry_ms
+from dynamo_ray.core.versions.version import Kind as VersionKind
 from dynamo_ray.core.versions.version import State, Version
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.crdt.contents import TOO_MANY
+from dynamo_ray.crdt.deleting import Deletion, Writer
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.guard import OpenedKeys
 from dynamo_ray.crdt.logic import policy
 from dynamo_ray.crdt.logic.compaction import compact
-from dynamo_ray.crdt.logic.entries import Edit, names_to_remove, shown_kind
+from dynamo_ray.crdt.logic.entries import Edit, finds_all, names_to_remove, shown_kind
 from dynamo_ray.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.crdt.logic.names import BLOCK, block_of, reserved_dot
 from dynamo_ray.crdt.logic.value import Entry, Kind, Value, addition, having_seen, merge, removal
@@ -62,6 +70,15 @@ PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
 MAX_POLL_S = 2.0
 NOT_RENEWED = "the change was written, but the rest of the shared value may expire before it"
+OLD_READ = "this process was held up for too long after it had read the shared value"
+LATE_WRITE = (
+    "this process was held up while it rewrote the shared value {key!r}; if the value expired or"
+    " was deleted meanwhile, removed items may be back, so check its contents"
+)
+NOT_REPEATED = (
+    "the shared value {key!r} is too large to rewrite, so an earlier removal that failed may still"
+    " have fewer than W copies; remove more items, or raise the setting limits.value_bytes"
+)
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
 
 
@@ -69,11 +86,12 @@ class Changes(Protocol):
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]: ...
 
 
-class RawClient(Protocol):
+class RawClient(Writer, Protocol):
     """The AsyncClient methods that CRDTs need. Values are raw bytes."""
 
     _shared: SharedSession
     _opened: OpenedKeys
+    _put_options: BatchOptions
 
     @property
     def _changes(self) -> Changes: ...
@@ -81,10 +99,6 @@ class RawClient(Protocol):
     def session(self) -> Session: ...
     @property
     def timeout_s(self) -> float: ...
-    async def get(self, key: bytes, *, timeout_s: float | None = None) -> Found: ...
-    async def put(
-        self, key: bytes, value: bytes, context: bytes, *, ttl_s: Seconds, timeout_s: Seconds
-    ) -> Written: ...
     async def _write_back(
         self, key: bytes, value: bytes, found: Found, budget: TimeBudget, ttl_s: Seconds, /
     ) -> Written: ...
@@ -132,7 +146,8 @@ class CrdtKey(NamedTuple):
         return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
-        await self.client._delete_unchecked(self.key, (await self.client.get(self.key)).context)
+        found = await self.client.get(self.key)
+        await Deletion(self.client, self.key, self.kind, TimeBudget(None)).run(found)
 
 
 class _Change:
@@ -145,11 +160,14 @@ class _Change:
         self._reserved: Dot | None = None
         self._context = CONCURRENT  # covers this change's reservation and compaction notices
         self._notices: list[Dot] = []
+        self._decoded: dict[bytes, Value] = {}
+        self._was_held_up = False
         self._was_refused = False  # for too many siblings
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' compactions
         self._lock: UpdateLock | None = None
         self._must_compact = False  # because the key has no room for another sibling
         self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
+        self._read_at: dict[int, tuple[float, int]] = {}  # when each read began, by its `id`
 
     @property
     def _reads(self) -> bool:
@@ -176,6 +194,9 @@ class _Change:
                 return await self._attempt()
             except TooManySiblingsError as error:
                 refusal, self._was_refused = error, True
+            except _OldReadError:
+                if self._budget.is_exhausted or tries == TRIES - 1:
+                    raise OperationTimeoutError(0, 0, False, OLD_READ) from None
             if self._budget.is_exhausted:
                 break
         raise OverloadedError(1, "too many clients are changing this shared value at once")
@@ -269,34 +290,98 @@ class _Change:
 
     async def _read_and_write(self) -> Collection[Entry]:
         found, self._expiring = await self._get(), None
+        if not found.found and not self._edit.adds:
+            if await self._stays_absent(found):
+                return ()
+            found = await self._get()
         if self._can_renew_together(found):
             return await self._renew_together(found)
         # With a TTL, no sibling may outlive the others.
         must_compact = self._must_compact or self._ttl_s is not None
         should_compact = must_compact or policy.should_compact(state_of(found))
-        if should_compact and not must_compact:
-            found, should_compact = await self._reserve_compaction(found)
+        if not must_compact:
+            if should_compact:
+                found, should_compact = await self._reserve_compaction(found)
+            if self._relies_on_compaction(found):
+                found = found if should_compact else await self._await_confirmation(found)
+                if self._relies_on_compaction(found):
+                    return await self._write_confirmed(found)
         return await self._write(found, should_compact, must_compact)
+
+    async def _stays_absent(self, found: Found) -> bool:
+        """Repeat a key's delete, which may lack W copies. Return False if it has items again."""
+        if found._state is None or _has_expired_everywhere(found._state):
+            return True
+        deletion = Deletion(self._client, self._key, self._kind, self._budget)
+        return await deletion.run(found, only_if_empty=True)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
         """Compute how this update changes the CRDT, whose stored siblings are in `found`.
 
         Returns (the CRDT before the update, the delta to write, the elements that it removes).
         """
-        siblings = {payload: decode(payload) for payload in found.values}
+        siblings = self._siblings(found)
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
         removed = [entry for name, entry in names.items() if compacted.holds(name)]
         return compacted, merge([removal(self._kind, names), self._own_part()]), removed
 
+    def _siblings(self, found: Found) -> dict[bytes, Value]:
+        self._decoded = {one: self._decoded.get(one) or decode(one) for one in found.values}
+        return self._decoded
+
+    def _relies_on_compaction(self, found: Found) -> bool:
+        """Return whether an item may be absent only in a compaction with fewer than W copies."""
+        if self._edit.removes is None:
+            return False
+        siblings = self._siblings(found)
+        is_doubtful = any(
+            not (self._has_usual_quorum and self._seen([one.dot]) in siblings)
+            for one in state_of(found).versions
+            if one.payload in siblings and siblings[one.payload].clock_writers
+        )
+        return is_doubtful and not finds_all(
+            self._edit, names_to_remove(self._edit, siblings.values()).values()
+        )
+
+    @property
+    def _has_usual_quorum(self) -> bool:
+        # A confirmation does not say how many copies there are, so it stands for the cluster's W.
+        return self._client._put_options.request.quorum in (0, self._client.session.settings.w)
+
+    async def _await_confirmation(self, found: Found) -> Found:
+        """Return a read in which the value is confirmed, or which this client is to rewrite."""
+        for _ in range(TRIES):
+            found, may_compact = await self._reserve_compaction(found)
+            if may_compact:
+                break
+            if (last := await self._await_compaction()) is not None:
+                return last
+            if not self._relies_on_compaction(found := await self._get()):
+                break
+        return found
+
+    async def _write_confirmed(self, found: Found) -> Collection[Entry]:
+        """Rewrite the value with this change, and tell later changes that it has W copies."""
+        compacted, change, removed = self._plan(found)
+        try:
+            dot = await self._replace(found, _changed(compacted, change))
+        except TooLargeError:
+            warnings.warn(NOT_REPEATED.format(key=self._key), RuntimeWarning, stacklevel=2)
+            return await self._write(found, should_compact=False, must_compact=False)
+        if self._has_usual_quorum and policy.needs_notice(state_of(found)):
+            await self._confirm(dot)
+        return removed
+
+    async def _confirm(self, compaction: Dot | None) -> None:
+        if compaction is not None:
+            with suppress(DynamoError):  # another client will compact instead
+                await self._put(self._seen([compaction]), CONCURRENT)
+
     async def _write(
         self, found: Found, should_compact: bool, must_compact: bool
     ) -> Collection[Entry]:
         compacted, change, removed = self._plan(found)
-        if not change.parts and not (found.found and should_compact):
-            # A compaction is written even if nothing matches: an earlier attempt of this removal
-            # may have replaced the value at fewer than W nodes.
-            return ()
         if should_compact:
             try:
                 await self._replace(found, _changed(compacted, change))
@@ -328,13 +413,13 @@ class _Change:
             compacted, change, removed = self._plan(found)
             await self._renew(first, found, compacted, change, self._has_waiters(found))
             return removed
-        change, removed = self._own_part(), []
+        change, removed, relies = self._own_part(), [], self._relies_on_compaction(found)
         if self._edit.removes is not None:
             _, change, removed = self._plan(found)
         context = await self._put(encode(change), self._context)
         try:
             dot = reserved_dot(_clock_of(context), _clock_of(self._context))
-            if (last := await self._await_renewal(first, dot)) is not None:
+            if (last := await self._await_renewal(first, dot, relies)) is not None:
                 if not policy.large_versions(state_of(last)):
                     # The value may have expired meanwhile, so the first read is renewed. But it
                     # may also have been emptied, and those removals must last as long.
@@ -345,7 +430,7 @@ class _Change:
             raise OperationTimeoutError(0, 0, True, NOT_RENEWED) from error
         return removed
 
-    async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
+    async def _await_renewal(self, first: Found, change: Dot | None, relies: bool) -> Found | None:
         """Wait for the client that is compacting the CRDT to include our stored delta, `change`.
 
         Compaction also renews the TTL, so one client can do that for all concurrent writers.
@@ -364,7 +449,9 @@ class _Change:
             if not policy.large_versions(state := state_of(found)):
                 break
             if change is not None and self._is_renewed(state, change):
-                return None
+                # The other client may not have read the compaction on which this change `relies`.
+                if not (relies and self._relies_on_compaction(found)):
+                    return None
             context = self._context
             with suppress(TooManySiblingsError):
                 found, may_compact = await self._announce_compaction(found)
@@ -408,9 +495,8 @@ class _Change:
             alone = compact(self._kind, state_of(first), decode)
             await self._replace(first, _changed(alone, change))
             return
-        if has_waiters and dot is not None:
-            with suppress(DynamoError):  # one of them will compact instead
-                await self._put(self._seen([dot]), CONCURRENT)
+        if has_waiters:
+            await self._confirm(dot)
 
     async def _withdraw_notices(self) -> None:
         await self._put(self._seen(self._notices), self._context)
@@ -466,8 +552,16 @@ class _Change:
             await asyncio.sleep(seconds)
 
     async def _get(self) -> Found:
+        began = runtime.monotonic(), runtime.wall_ms()
         with self._budget.step() as left_s:
-            return await self._client.get(self._key, timeout_s=left_s)
+            found = await self._client.get(self._key, timeout_s=left_s)
+        self._read_at[id(found)] = began
+        return found
+
+    def _age_s(self, found: Found) -> float:
+        began, began_ms = self._read_at[id(found)]
+        # The monotonic clock stands still while a machine is suspended.
+        return max(runtime.monotonic() - began, (runtime.wall_ms() - began_ms) / 1000)
 
     async def _put(self, payload: bytes, context: bytes) -> bytes:
         if self._expiring is not None:
@@ -483,13 +577,25 @@ class _Change:
 
     async def _replace(self, found: Found, whole: Value) -> Dot | None:
         client, payload = self._client, encode(whole)
+        # Removals since the read may be forgotten by now (rule lasting-removals).
+        if self._age_s(found) > policy.FRESH_S and not self._was_held_up:
+            self._was_held_up = True  # only once, or a slow client could never compact
+            raise _OldReadError(0, 0, False, OLD_READ)
         with _explaining_size():
             written = await client._write_back(self._key, payload, found, self._budget, self._ttl_s)
+        if self._age_s(found) > policy.REMEMBERED_S:
+            warnings.warn(LATE_WRITE.format(key=self._key), RuntimeWarning, stacklevel=2)
         return reserved_dot(_clock_of(written.context), _clock_of(found.context))
 
 
 def _changed(compacted: Value, change: Value) -> Value:
     return replace(merge([compacted, change]), clock_writers=compacted.clock_writers)
+
+
+def _has_expired_everywhere(state: bytes) -> bool:
+    """Return whether all that a state without values has replaced has expired too."""
+    expired = (x.expiry_ms for x in decode_state(state).versions if x.kind == VersionKind.PURGED)
+    return 0 < last_expiry_ms(state) <= max(expired, default=0)
 
 
 def _clock_of(context: bytes) -> Clock:
@@ -513,6 +619,10 @@ def _explaining_size() -> Iterator[None]:
         yield
     except ValueTooLargeError as error:
         raise TooLargeError(error.limit, error.size) from None
+
+
+class _OldReadError(OperationTimeoutError):
+    """A compaction was not sent, because the read on which it is based is too old."""
 
 
 class TooLargeError(ValueTooLargeError):

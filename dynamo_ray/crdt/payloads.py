@@ -74,7 +74,7 @@ def check_plain(values: Sequence[bytes], is_delete: bool = False) -> None:
     # A plain sibling among them means that an addition has hit a plain key. A put repairs that.
     if values and all(map(is_shared, values)):
         advice = (
-            "empty it with clear(), or call delete_key() once no program writes it any more"
+            "empty it with clear(), or call delete_key()"
             if is_delete
             else "change it through shared_set, shared_dict or shared_flag, or use another key"
         )

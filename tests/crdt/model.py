@@ -69,6 +69,7 @@ class SteppedClient:
         self._changes = types.SimpleNamespace(
             apply=lambda target, edit, _: target.write(edit, TimeBudget(None))
         )
+        self._put_options = types.SimpleNamespace(request=types.SimpleNamespace(quorum=0))
         self.session = types.SimpleNamespace(settings=Settings())
 
     async def get(self, key, timeout_s):

@@ -12,6 +12,7 @@ from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic import compaction, policy
 from dynamo_ray.crdt.logic.names import reserved_dot
 from dynamo_ray.crdt.logic.value import Kind
+from dynamo_ray.process import runtime
 from tests.crdt.model import Call
 
 WRITER, OTHER = b"\x01" * 30, b"\x02" * 30
@@ -247,19 +248,19 @@ def test_crdt_metadata_does_not_grow_with_node_restarts_if_the_vector_clock_is_p
     assert copies.shows(0) == {"kept"}
 
 
-def test_known_limitation_set_update_delayed_past_clock_pruning_revives_a_removed_item(
-    copies,
-):
+def test_set_update_delayed_past_clock_pruning_reads_again(copies, monkeypatch):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))
-    copies.step(paused, 0)
+    found, later_ms = copies.get(0), runtime.wall_ms() + 86_400_000
     copies.restart(0)
     copies.run(copies.set.clear())
     copies.prune()
     compact_at(copies, 0)
+    monkeypatch.setattr(runtime, "wall_ms", lambda: later_ms)
+    paused.answer(found)
     copies.finish(paused, 0)
-    assert copies.shows(0) == {"milk"}
+    assert copies.shows(0) == set()
 
 
 def test_known_limitation_merging_a_backup_after_clock_pruning_resurrects_a_removed_set_item(

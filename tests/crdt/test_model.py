@@ -83,6 +83,8 @@ class History:
         put, (first, second) = call.request, self.rng.sample(NODES, 2)
         events = set() if put.is_reservation or put.is_notice else call.change
         events = frozenset(events | call.read if put.is_compaction else events)
+        if put.is_compaction:  # a further put only confirms it
+            call.change = set()
         result = self.mint(put, events, first, again=False)
         if self.rng.random() < 0.4:
             kind = (
@@ -130,8 +132,7 @@ class History:
 
     def prune(self, _):
         # Pruning waits until all messages have expired. Calls may outlast it, unless their read is
-        # outdated
-        # (test_known_limitation_set_update_delayed_past_clock_pruning_revives_a_removed_item).
+        # outdated, in which case they read again (tests/crdt/test_compaction.py).
         self.late.clear()
         self.converge()
         current = self.copies.get(0)._state
@@ -178,6 +179,7 @@ def additions(events, *unless):
 
 
 def run_histories(monkeypatch, seeds, thins=False, history=History):
+    monkeypatch.setattr(policy, "patience_s", lambda *_: 0)  # these calls cannot sleep
     counts = Counter()
     for name in ("_forgettable", "_surplus_repeats"):
         monkeypatch.setattr(compaction, name, counting(getattr(compaction, name), name, counts))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError, ValueTooLargeError
+from dynamo_ray.crdt.logic import policy
 from dynamo_ray.crdt.logic.header import header
 from dynamo_ray.crdt.logic.value import Kind
-from tests.crdt.model import Call
-from tests.crdt.test_requests import on_cluster
+from tests.crdt.model import GET, Call
+from tests.crdt.test_requests import LARGE, on_cluster, slow_compactions, twenty_writers
 
 
 @on_cluster()
@@ -43,6 +44,23 @@ def test_removing_an_already_removed_set_item_raises_key_error(copies, either_wa
         copies.run(copies.set.remove("milk"))
 
 
+@pytest.mark.parametrize("items", [{7}, {7, 8}])
+def test_repeated_removal_from_a_large_set_is_written_although_the_first_was_compacted(
+    copies, items
+):
+    copies.run(copies.set.update(range(5000)))
+    copies.converge()
+    copies.run(copies.set.discard(7), 0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(policy, "SMALL_BYTES", 1 << 30)
+        copies.run(copies.set.discard("absent"), 0)
+    again = Call(copies.set.difference_update(items))
+    while again.request is GET or (again.request and again.request.is_notice):
+        copies.step(again, 0)
+    copies.finish(again, 1)
+    assert copies.shows(1, 2) == set(range(5000)) - items
+
+
 def test_discard_of_an_absent_item_writes_nothing_to_a_large_set(copies):
     copies.run(copies.set.update(range(5000)))
     before = copies.states[0]
@@ -50,12 +68,26 @@ def test_discard_of_an_absent_item_writes_nothing_to_a_large_set(copies):
     assert copies.states[0] == before
 
 
+@on_cluster()
+async def test_removals_of_absent_items_share_one_rewrite(cluster, client, monkeypatch):
+    await client.shared_set("set").add("eve")
+    await client.shared_set("set").discard("eve")
+    await client.shared_set("set").add(LARGE)
+    compactions = slow_compactions(monkeypatch, 0.1)
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").discard(n), 2)
+    assert compactions == [1]
+    await client.with_options(w=3).shared_set("set").discard("eve")
+    assert compactions == [1, 1]
+
+
 def test_discard_of_an_absent_item_succeeds_even_if_the_set_is_too_large_to_rewrite(copies):
     copies.run(copies.set.add("milk"))
+    copies.run(copies.set.discard("absent"))
     call = Call(copies.set.discard("absent"))
     copies.step(call, 0)
     assert call.request.is_compaction
-    call.answer(ValueTooLargeError(10, 20))
+    with pytest.warns(RuntimeWarning, match="too large to rewrite"):
+        call.answer(ValueTooLargeError(10, 20))
     assert call.request is None
 
 

@@ -2,12 +2,16 @@
 
 `shared_clock/state.bin` is the state of a set, and is never regenerated. One writer was dated at
 61 s. Another, whose item is live, was put back in the clock at 111 s.
+`deleted.bin` is a set after `delete_key`, and `rewritten.bin` a concurrent copy with its item.
 """
 
 from pathlib import Path
 
 from dynamo_ray import shared_contents
+from dynamo_ray.client.results import Found
 from dynamo_ray.core.versions import pruning
+from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.version import decode
 
 
@@ -17,3 +21,10 @@ def test_stored_dates_and_put_back_writers_of_a_shared_value_are_understood() ->
     assert shared_contents(state.versions[0].payload) == {"milk"}
     assert rows[put_back] == pruning.IN_USE and pruning.last_put_back_ms(state.clock) == 111_000
     assert pruning.idle_since_ms(state.clock, dated, rows[dated]) == 61_000
+
+
+def test_stored_delete_of_a_shared_value_still_removes_its_items() -> None:
+    folder = Path(__file__).parent / "shared_clock"
+    deleted, copy = ((folder / name).read_bytes() for name in ("deleted.bin", "rewritten.bin"))
+    for state, items in ((deleted, None), (copy, {"eve"}), (merge(deleted, copy), set())):
+        assert shared_contents(Found(visible_state(state, 1 << 42), b"", False).value) == items

@@ -27,7 +27,8 @@ class Combination:
                     adds[entry] = None
                 else:
                     self._superseded.append((remover, entry))
-        self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
+        removes = self._removes if any(edit.removes for edit in edits) else None
+        self.edit = Edit(tuple(adds), removes, self._removers.keys())
 
     def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
         """Return, for each of the edits that were combined, the CRDT entries that it removed."""

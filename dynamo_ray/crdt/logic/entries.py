@@ -66,6 +66,19 @@ def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
     return found
 
 
+def finds_all(edit: Edit, found: Iterable[Entry]) -> bool:
+    """Return whether each item or field that `edit` removes is among `found`, or is added anew."""
+    if edit.removes is None:
+        return True
+    met = {subject for entry in edit.adds for subject in subjects_of(entry)}
+    for entry in found:
+        if type(entry) is not tuple or len(entry) == 2:
+            met.add(entry)
+        elif len(entry) == 3:  # of a field that holds a set, any item may be missing
+            met.add(entry[:1])
+    return ANYTHING not in edit.scope and met.issuperset(edit.scope)
+
+
 def are_valid(entries: Collection[Any]) -> bool:
     """Return whether each decoded entry is a well-formed set item, dict field or flag."""
     if not (other_types := set(map(type, entries)) - _ITEM_TYPES):

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from dynamo_ray.crdt.sim.history import Events, Model, SharedCall, lasting_additions, shown
+from dynamo_ray.crdt.sim.history import (
+    Assigned,
+    Events,
+    Model,
+    SharedCall,
+    lasting_additions,
+    shown,
+)
 from dynamo_ray.sim.checkers.history import FAILED, OK, History
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
@@ -33,6 +40,20 @@ def removals_hold(model: Model) -> Iterable[str]:
             yield f"{text} is there in the end, although {call} removed it"
 
 
+def removals_repeated(model: Model) -> Iterable[str]:
+    """Check that a removal which found an item gone ends only once that is acknowledged."""
+    for call in model.calls:
+        if call.outcome != OK or call.removes is None or lasting_additions(call.batch):
+            continue
+        found = {one.fact for one in model.removed_by(call, call.read)}
+        assigned = {fact.field for fact in found if isinstance(fact.content, Assigned)}
+        read = model.read_by(call.read)
+        unwritten = (read.added & read.removed) - model.acknowledged_by(call.ended).removed
+        gone = {one.fact for one in unwritten if one.fact.field not in assigned} - found
+        if any(map(call.removes, gone)):
+            yield f"{call} relies on an earlier removal, which may have fewer than W copies"
+
+
 def failures_invisible(model: Model) -> Iterable[str]:
     """Check that no read includes a change that was reported as failed."""
     included = {one for call in model.calls for one in model.read_by(call.read).changes}
@@ -57,7 +78,7 @@ def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
             yield call, finals[call.key]
 
 
-CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
+CHECKERS = reads_match_model, additions_kept, removals_hold, removals_repeated, failures_invisible
 
 
 def check_shared(

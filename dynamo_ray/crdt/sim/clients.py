@@ -90,7 +90,9 @@ class RecordingClient(AsyncClient):
         terms = request.quorum, request.strict, worker.now_us
         write = Write(number, worker.name, key, value, context, put_id, ttl_ms, *terms)
         worker.history.add_write(write)
-        if not _is_reservation(write):
+        # Once the change is acknowledged, a further put only confirms its compaction.
+        is_done = any(put.has_change and put.write.outcome == OK for put in call.puts)
+        if not _is_reservation(write) and not is_done:
             is_compaction = call.read is not None and write.context == call.read.token
             # A compaction before the reservation only makes room for it.
             has_change = self._is_reserved or not lasting_additions(self._batch)

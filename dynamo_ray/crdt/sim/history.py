@@ -141,6 +141,12 @@ class Model:
             parts += [self.change_of(call, put) for call in put.batch if put.has_change]
             self._of_write[put.write.number] = joined(parts)
 
+    def acknowledged_by(self, at_us: int) -> Events:
+        puts = (put.write for call in self.calls for put in call.puts)
+        return joined(
+            self._of_write[x.number] for x in puts if x.outcome == OK and x.ended <= at_us
+        )
+
     def change_of(self, call: SharedCall, put: Put) -> Events:
         added = frozenset(one for one in lasting_additions(put.batch) if one.call is call)
         return Events(frozenset({call}), added, self.removed_by(call, put.read))

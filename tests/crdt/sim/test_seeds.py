@@ -68,6 +68,11 @@ def drop_puts(call):
     call.puts.clear()
 
 
+def lose_acknowledgements(call):
+    for put in call.puts:
+        put.write.outcome = FAILED
+
+
 def report_as_failed(call):
     call.outcome = FAILED
 
@@ -82,6 +87,7 @@ def show_another_item(call):
         ("reads_match_model", lambda call: call.is_read, show_another_item),
         ("additions_kept", lambda call: call.adds, drop_puts),
         ("removals_hold", lambda call: call.removes, drop_puts),
+        ("removals_repeated", lambda call: call.puts, lose_acknowledgements),
         ("failures_invisible", lambda call: call.puts, report_as_failed),
     ],
 )
