@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from itertools import product
 
-import msgpack
 import pytest
 
 from dynamo_ray import DynamoError, ValueTooLargeError
@@ -84,7 +83,7 @@ async def test_addition_neither_revives_expired_items_nor_keeps_them_in_memory(c
 
 
 def sibling(seen, *held):
-    return encode(Value(Kind.SET, {b"w": Part((seen,), dict.fromkeys(held, "item"))}))
+    return encode(Value(Kind.SET, {b"w" * 30: Part((seen,), dict.fromkeys(held, "item"))}))
 
 
 def test_expired_sibling_stays_only_for_an_item_of_a_sibling_that_stays():
@@ -93,9 +92,14 @@ def test_expired_sibling_stays_only_for_an_item_of_a_sibling_that_stays():
     assert still_needed([remover], [sibling((2, 4), 2, 3)]) == set()
 
 
-@pytest.mark.parametrize("rows", [1, [1], [[b"w", 0, [b"x"], [], []]], [[[], 0, [], [], []]]])
-def test_damaged_sibling_just_expires(rows):
-    assert not still_needed([header(Kind.SET) + msgpack.packb(rows)], [sibling((1, 2), 1)])
+def test_nodes_read_ids_of_every_size_and_survive_a_truncated_sibling():
+    ids = [1 << bits for bits in range(40)]
+    whole = sibling((1, 1 << 40), *ids)
+    for gone in ids:
+        remover = sibling((1, 1 << 40), *(one for one in ids if one != gone))
+        assert still_needed([remover], [whole]) and not still_needed([whole], [remover])
+    for size in range(len(whole)):
+        assert not still_needed([whole[:size]], [header(Kind.SET), sibling((0, 1))])
 
 
 @on_cluster()

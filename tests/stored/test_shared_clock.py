@@ -11,8 +11,9 @@ from dynamo_ray import shared_contents
 from dynamo_ray.client.results import Found
 from dynamo_ray.core.versions import pruning
 from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.garbage import Due, Fate, fate_of
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.version import decode
+from dynamo_ray.core.versions.version import decode, hide_expired
 
 
 def test_stored_dates_and_put_back_writers_of_a_shared_value_are_understood() -> None:
@@ -26,5 +27,7 @@ def test_stored_dates_and_put_back_writers_of_a_shared_value_are_understood() ->
 def test_stored_delete_of_a_shared_value_still_removes_its_items() -> None:
     folder = Path(__file__).parent / "shared_clock"
     deleted, copy = ((folder / name).read_bytes() for name in ("deleted.bin", "rewritten.bin"))
+    assert hide_expired(deleted, 1 << 42, keeps_deletes=True) == deleted
+    assert fate_of(deleted, Due(1 << 42, 1 << 42, 2, b"")) == Fate.KEPT
     for state, items in ((deleted, None), (copy, {"eve"}), (merge(deleted, copy), set())):
         assert shared_contents(Found(visible_state(state, 1 << 42), b"", False).value) == items

@@ -25,16 +25,19 @@ from zlib import crc32
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Clock, Dot, clock
 from dynamo_ray.core.versions.duplicate_puts import is_mark, marks_of
-from dynamo_ray.core.versions.shared_rows import KNOWN_FORMAT, SHARED_MAGIC
+from dynamo_ray.core.versions.shared_rows import (
+    ARRAY_HEAD_SIZES,
+    KNOWN_FORMAT,
+    NUMBER_SIZES,
+    ROW,
+    SHARED_MAGIC,
+)
 from dynamo_ray.core.versions.version import State, decode, digest, encode
 
 DATED = 1 << 62
 PUT_BACK = 1 << 61
 COUNTS = 1 << 24
-# The parts of a row in msgpack (crdt/encoding.py). Sizes are looked up by the first byte.
-_ROW, _WAS_IN_CLOCK, _NO_ITEMS = b"\x95\xc4" + bytes((WRITER_BYTES,)), 0xC3, b"\x90\x90"
-_ARRAY_HEAD_SIZES = {0xDC: 3, 0xDD: 5}
-_NUMBER_SIZES = dict.fromkeys(range(0x80), 1) | {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+_WAS_IN_CLOCK, _NO_ITEMS = 0xC3, b"\x90\x90"  # parts of a row in msgpack
 IN_USE = -1  # in place of the checksum of rows that have items, or that await a compaction
 
 
@@ -136,9 +139,9 @@ def _rows_in(payload: bytes) -> Iterator[tuple[bytes, int]]:
     # Decoding all items would stall the node, so this searches for the rows. It misses none, and an
     # item that looks like a row can only keep entries in the clock for longer.
     at = -1
-    while (at := payload.find(_ROW, at + 1)) >= 0:
-        rest = at + len(_ROW) + WRITER_BYTES
-        writer, end = payload[at + len(_ROW) : rest], payload.find(_ROW, rest)
+    while (at := payload.find(ROW, at + 1)) >= 0:
+        rest = at + len(ROW) + WRITER_BYTES
+        writer, end = payload[at + len(ROW) : rest], payload.find(ROW, rest)
         if rest < len(payload) and not is_mark(writer):
             yield writer, _checksum(payload[rest : end if end >= 0 else None])
 
@@ -147,9 +150,9 @@ def _checksum(rest: bytes) -> int:
     """Return the checksum of a row, or IN_USE, from the bytes that follow its writer id."""
     if len(rest) < 2 or rest[0] != _WAS_IN_CLOCK:
         return IN_USE
-    at = 1 + _ARRAY_HEAD_SIZES.get(rest[1], 1)
-    while at < len(rest) and rest[at] in _NUMBER_SIZES:
-        at += _NUMBER_SIZES[rest[at]]
+    at = 1 + ARRAY_HEAD_SIZES.get(rest[1], 1)
+    while at < len(rest) and rest[at] in NUMBER_SIZES:
+        at += NUMBER_SIZES[rest[at]]
     return crc32(rest[:at]) if rest.startswith(_NO_ITEMS, at) else IN_USE
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from dynamo_ray.crdt.sim.checks import check_shared
@@ -92,7 +94,8 @@ def show_another_item(call):
     ],
 )
 def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
-    with Run(1, SMALL, ()) as run:
+    plan = replace(SMALL, small_bytes=None) if checker == "removals_repeated" else SMALL
+    with Run(1, plan, ()) as run:
         run.begin()
         run.work()
         run.heal()
