@@ -6,12 +6,14 @@ resolve the annotations of a class that was defined in the driver's script.
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+from pathlib import PurePath
 from typing import Any
 
-from dynamo_ray.codecs import arrays
+from dynamo_ray.codecs import arrays, objects, times
 
 
 class MismatchError(ValueError):
@@ -61,6 +63,10 @@ class Leaf(Converter):
                 return value
             if not value.shape and value.dtype.kind in "biufU" and value.dtype.char != "g":
                 return self.convert(value.item(), storing)
+        if isinstance(value, PurePath) and isinstance(value, self.kind):
+            return value
+        if type(plain := times.from_pandas(value)) is self.kind:
+            return plain
         raise wrong_type(self.kind.__name__, value)
 
 
@@ -107,7 +113,7 @@ class EnumMember(Converter):
 
 @dataclass
 class Collection(Converter):
-    """Converts a list, set or variable-length tuple, item by item."""
+    """Converts a list, set, deque or variable-length tuple, item by item."""
 
     kinds: tuple[type, ...]
     item: Converter
@@ -118,7 +124,8 @@ class Collection(Converter):
         if type(self.item) is Leaf and {self.item.kind}.issuperset(map(type, value)):
             return value
         convert = self.item.convert_part
-        return type(value)([convert(one, storing, "[{}]", n) for n, one in enumerate(value)])
+        items = [convert(one, storing, "[{}]", n) for n, one in enumerate(value)]
+        return deque(items, value.maxlen) if type(value) is deque else type(value)(items)
 
 
 @dataclass
@@ -141,15 +148,19 @@ class Dictionary(Converter):
 
     key: Converter
     item: Converter
+    kind: type = dict
 
     def convert(self, value: Any, storing: bool) -> Any:
-        if type(value) is not dict:
+        if type(value) not in objects.DICTS:
             raise wrong_type("dict", value)
         key, item = self.key.convert_part, self.item.convert_part
-        return {
+        entries = {
             key(name, storing, "'s key {!r:.60}", name): item(one, storing, "[{!r:.60}]", name)
             for name, one in value.items()
         }
+        if self.kind is defaultdict:
+            return defaultdict(getattr(value, "default_factory", None), entries)
+        return entries if self.kind is dict else self.kind(entries)
 
 
 @dataclass

@@ -22,7 +22,7 @@ def validate_copy(validate: Callable[..., Any], value: Any, **options: Any) -> A
 def copy_containers(value: Any) -> Any:
     """Copy the containers in `value`, because a validator may take its input apart."""
     kind, plain = type(value), objects.PLAIN
-    if kind is dict:
+    if kind is dict or kind is objects.ModelFields:
         return {
             name: one if type(one) in plain else copy_containers(one) for name, one in value.items()
         }

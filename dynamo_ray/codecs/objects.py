@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import struct
 import sys
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
+from itertools import pairwise
+from pathlib import Path, PosixPath, PurePosixPath
 from typing import Any
 from uuid import UUID
 
@@ -46,8 +49,39 @@ class Tag(IntEnum):
     SCALAR = 13
     ARRAY = 14
     TABLE = 15
+    PATH = 16
+    PURE_PATH = 17
+    DEQUE = 18
+    ORDERED_DICT = 19
+    COUNTER = 20
+    DEFAULT_DICT = 21
 
 
+class ModelFields(dict[str, Any]):
+    """The fields of a pydantic model, of which those in `unset` were left at their defaults.
+
+    An unset field is stored twice in its map: first as nil, then with its value. A reader that does
+    not look for this, such as an earlier release, keeps the last entry and so gets every value.
+    """
+
+    def __init__(self, fields: dict[str, Any], unset: set[str]) -> None:
+        super().__init__(fields)
+        self.unset = unset
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # a Dataset's pickled cells must not need this class
+
+
+class _Repeated(str):
+    """A key that a dict can hold beside the equal str."""
+
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
+DICTS = dict, OrderedDict, Counter, defaultdict, ModelFields
+# The only factories of a defaultdict that are stored, because decoding must run no other code.
+_FACTORIES = {one.__name__: one for one in (bool, int, float, str, list, set, dict, deque, Counter)}
 _EXTENSIONS = {tag: msgpack.ExtType(tag.value, b"") for tag in Tag}
 _COLLECTIONS = {Tag.TUPLE: tuple, Tag.SET: set, Tag.FROZENSET: frozenset}
 _FIELDS: dict[type, tuple[Tag, Callable[[Any], list[Any]]]] = {
@@ -55,6 +89,8 @@ _FIELDS: dict[type, tuple[Tag, Callable[[Any], list[Any]]]] = {
     bytearray: (Tag.BYTEARRAY, lambda value: [value]),
     Decimal: (Tag.DECIMAL, lambda value: [str(value)]),
     UUID: (Tag.UUID, lambda value: [value.bytes]),
+    PosixPath: (Tag.PATH, lambda value: [str(value)]),
+    PurePosixPath: (Tag.PURE_PATH, lambda value: [str(value)]),
     date: (Tag.DATE, lambda value: [value.isoformat()]),
     time: (Tag.TIME, times.to_fields),
     datetime: (Tag.DATETIME, times.to_fields),
@@ -96,12 +132,27 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
         return dict(zip(keys, _to_documents(value.values(), buffers, depth), strict=True))
     if kind is list:
         return _to_documents(value, buffers, depth)
+    if kind is ModelFields:
+        entries: dict[str, Any] = {}
+        for name, one in _to_document(dict(value), buffers, depth).items():
+            if name in value.unset:
+                entries[_Repeated(name)] = None
+            entries[name] = one
+        return entries
     if kind is tuple:
         tag, fields = Tag.TUPLE, _to_documents(value, buffers, depth)
     elif kind is set or kind is frozenset:
         # Sorting gives a set the same bytes in every process.
         tag = Tag.SET if kind is set else Tag.FROZENSET
         fields = sorted(_to_documents(value, buffers, depth), key=_pack)
+    elif kind is deque:
+        tag, fields = Tag.DEQUE, [value.maxlen, *_to_documents(value, buffers, depth)]
+    elif kind is OrderedDict or kind is Counter:
+        tag = Tag.COUNTER if kind is Counter else Tag.ORDERED_DICT
+        fields = [_to_document(dict(value), buffers, depth)]
+    elif kind is defaultdict:
+        factory = next((n for n, one in _FACTORIES.items() if one is value.default_factory), "")
+        tag, fields = Tag.DEFAULT_DICT, [factory, _to_document(dict(value), buffers, depth)]
     elif kind in _FIELDS:
         tag, to_fields = _FIELDS[kind]
         fields = to_fields(value)
@@ -113,6 +164,8 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif tables.is_table(kind):
         buffers.append(tables.to_buffer(value))
         tag, fields = Tag.TABLE, [len(buffers[-1])]
+    elif (plain := times.from_pandas(value)) is not value:
+        return _to_document(plain, buffers, depth)
     else:
         raise WrongTypeError(f"cannot store a value of type {kind.__name__}; {_advice(kind)}")
     return _Tagged((_EXTENSIONS[tag], *fields))
@@ -140,6 +193,8 @@ def _advice(kind: type) -> str:
         return f"use a type as the codec, such as codec={kind.__name__} or list[{kind.__name__}]"
     if kind.__name__ in ("DataFrame", "RecordBatch"):
         return "convert it with pyarrow.table()"
+    if kind.__name__ in ("NaTType", "NAType"):
+        return "use None for a missing value"
     if kind.__name__ == "MaskedArray":
         return "store its data and its mask as two arrays"
     if hasattr(kind, "to_numpy"):
@@ -152,8 +207,11 @@ def _advice(kind: type) -> str:
     return 'convert it, or use the codec "cloudpickle" if you trust every writer'
 
 
-def decode(data: bytes) -> Any:
-    """Return the value in `data`. Raises ValueError if it has another format or is damaged."""
+def decode(data: bytes, finds_unset: bool = False) -> Any:
+    """Return the value in `data`. Raises ValueError if it has another format or is damaged.
+
+    With `finds_unset`, a map that marks fields as unset becomes a ModelFields.
+    """
     if data.startswith((b"{", b"[")):
         raise ValueError(
             'the value has another format, probably JSON; read it with codec="json", or write it'
@@ -166,9 +224,16 @@ def decode(data: bytes) -> Any:
         raise ValueError(f"the value has format version {version}; upgrade dynamo_ray to read it")
     body = memoryview(data)[_HEADER.size :]
     try:
-        return _Reader(body).read(size)
+        return _Reader(body).read(size, finds_unset)
     except (msgpack.UnpackException, ArithmeticError, TypeError, struct.error) as error:
         raise ValueError(f"the value is damaged ({type(error).__name__})") from error
+
+
+def _map(entries: Any) -> dict[Any, Any]:
+    pairs = list(entries)
+    if len(found := dict(pairs)) == len(pairs):
+        return found
+    return ModelFields(found, {one for (one, _), (other, _) in pairwise(pairs) if one == other})
 
 
 class _Reader:
@@ -178,14 +243,19 @@ class _Reader:
         self._rest = body
         self._unused_tags = 0
 
-    def read(self, size: int) -> Any:
+    def read(self, size: int, finds_unset: bool) -> Any:
         document = self._take(size)
         # msgpack allocates a list before it reads the items, so first check that they all exist.
         unpacker = msgpack.Unpacker(max_buffer_size=size + 1)
         unpacker.feed(document)
         unpacker.skip()
         value = msgpack.unpackb(
-            document, strict_map_key=False, max_ext_len=0, ext_hook=self._tag, list_hook=self._list
+            document,
+            strict_map_key=False,
+            max_ext_len=0,
+            ext_hook=self._tag,
+            list_hook=self._list,
+            object_pairs_hook=_map if finds_unset else None,
         )
         if self._rest or self._unused_tags:
             raise ValueError("the value is damaged (unused bytes)")
@@ -234,4 +304,16 @@ class _Reader:
                 return complex(real, imaginary)
             case [Tag.BYTEARRAY, bytes(data)]:
                 return bytearray(data)
+            case [Tag.PATH, str(text)]:
+                return Path(text)
+            case [Tag.PURE_PATH, str(text)]:
+                return PurePosixPath(text)
+            case [Tag.DEQUE, int() | None as limit, *rest]:
+                return deque(rest, limit)
+            case [Tag.ORDERED_DICT, dict(entries)]:
+                return OrderedDict(entries)
+            case [Tag.COUNTER, dict(entries)]:
+                return Counter(entries)
+            case [Tag.DEFAULT_DICT, str(factory), dict(entries)]:
+                return defaultdict(_FACTORIES.get(factory), entries)
         raise ValueError(f"the value is damaged (invalid {items[0].name})")

@@ -6,9 +6,11 @@ old program that updates a value would erase the fields that a newer program add
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from functools import cache, partial
+from pathlib import PurePath
 from typing import Any, cast
 
 from dynamo_ray.codecs import objects
@@ -29,6 +31,29 @@ EXTRA_FIELDS = "extra_fields"
 _UNKNOWN = Converter()
 
 
+def is_pydantic(kind: Any) -> bool:
+    """Return whether `kind` is a pydantic model or a pydantic dataclass."""
+    return "__pydantic_validator__" in vars(kind)
+
+
+def pydantic_config(kind: Any) -> Any:
+    """Return the config of a pydantic model or dataclass, or None for any other class."""
+    if not is_pydantic(kind):
+        return None
+    return getattr(kind, "model_config", getattr(kind, "__pydantic_config__", {}))
+
+
+def field_names(record: Converter | None) -> dict[str, str | None]:
+    """Map each column that a class reads to its field, or to None if a field is a part of it."""
+    names: dict[str, str | None] = {name: name for name in getattr(record, "fields", ())}
+    for name, field in getattr(getattr(record, "kind", None), "__pydantic_fields__", {}).items():
+        if alias := field.validation_alias or field.alias:
+            for choice in getattr(alias, "choices", [alias]):
+                column, *within = getattr(choice, "path", [choice])
+                names[column] = names.get(column) if within else name
+    return names
+
+
 class Record(Converter):
     """Converts a TypedDict field by field. Subclasses convert dataclasses and pydantic models."""
 
@@ -38,7 +63,7 @@ class Record(Converter):
         self.required: set[str] = set()
 
     def convert(self, value: Any, storing: bool) -> Any:
-        if type(value) is not dict:
+        if type(value) not in objects.DICTS:
             raise wrong_type("dict", value)
         if missing := self.required - value.keys():
             raise MismatchError(f"lacks the field {min(missing)!r}; set it, or make it optional")
@@ -77,17 +102,29 @@ class Dataclass(Instance):
         super().__init__(kind)
         self.parameters = parameters
 
+    @property
+    def keeps_extra(self) -> bool:
+        return EXTRA_FIELDS in self.parameters and EXTRA_FIELDS not in self.fields
+
+    def create(self, fields: dict[str, Any], by_alias: bool = False) -> Any:
+        """Call the class with `fields`, whose names may be pydantic's aliases if `by_alias`."""
+        if not is_pydantic(self.kind):
+            return construct(self.kind, **fields)
+        # This is the class's `__init__`, which itself would accept only the aliases.
+        validate, made = self.kind.__pydantic_validator__.validate_python, object.__new__(self.kind)
+        construct(validate, fields, self_instance=made, by_name=True, by_alias=by_alias)
+        return made
+
     def convert(self, value: Any, storing: bool) -> Any:
-        keeps_extra = EXTRA_FIELDS in self.parameters and EXTRA_FIELDS not in self.fields
         if storing:
-            return self._store(value, getattr(value, EXTRA_FIELDS, {}) if keeps_extra else {})
+            return self._store(value, getattr(value, EXTRA_FIELDS, {}) if self.keeps_extra else {})
         fields = super().convert(value, False)
         extra = {name: fields.pop(name) for name in value if name not in self.fields}
-        if keeps_extra:
+        if self.keeps_extra:
             fields[EXTRA_FIELDS] = extra
         elif extra:
             raise self._unknown_field(next(iter(extra)), f"`{EXTRA_FIELDS}: dict[str, Any]`")
-        made = construct(self.kind, **{k: v for k, v in fields.items() if k in self.parameters})
+        made = self.create({k: v for k, v in fields.items() if k in self.parameters})
         if not isinstance(made, tuple):
             # The stored fields have been through __post_init__ already.
             for name, one in fields.items():
@@ -100,20 +137,46 @@ class Model(Instance):
 
     # In both cases, pydantic may take a stored dict for a record, and drop its unknown keys.
     may_hold_typed_dict = may_hold_union_of_records = False
+    # Whether pydantic converts what is stored in another form. In a union, the exact form is
+    # needed to tell which class a value had.
+    converts = False
 
     def convert(self, value: Any, storing: bool) -> Any:
         is_root = self.kind.__pydantic_root_model__
         if storing:
             stored = self._store(value, getattr(value, "model_extra", None) or {})
-            return stored["root"] if is_root else stored
+            if is_root:
+                return stored["root"]
+            unset = self.fields.keys() - value.model_fields_set
+            return objects.ModelFields(stored, unset) if unset else stored
         if is_root:
             return self._validated(self.fields["root"].convert(value, False))
-        fields = super().convert(value, False)
+        is_lax = self.converts and type(value) in objects.DICTS
+        fields = self._for_pydantic(value) if is_lax else super().convert(value, False)
         if self.kind.model_config.get("extra") is None:
             for name in fields:
                 if name not in self.fields:
                     raise self._unknown_field(name, 'extra="allow" to its model_config')
-        return self._validated(fields, by_name=True, by_alias=False)
+        made = self._validated(fields, by_name=True, by_alias=False)
+        if type(value) is objects.ModelFields:
+            made.model_fields_set.difference_update(value.unset)
+        return made
+
+    def _for_pydantic(self, stored: dict[str, Any]) -> dict[str, Any]:
+        """Return the stored fields by name. pydantic judges those of other types."""
+        names = {} if stored.keys() <= self.fields.keys() else field_names(self)
+        fields: dict[str, Any] = {}
+        for key, one in stored.items():
+            name = names.get(key) or key
+            if key in self.fields or name in stored or name in fields:
+                name = key
+            try:
+                one = self.fields.get(name, _UNKNOWN).convert_part(one, False, ".{}", name)
+            except MismatchError:
+                if not _is_for_pydantic(one):
+                    raise
+            fields[name] = one
+        return fields
 
     def _validated(self, value: Any, **options: bool) -> Any:
         """Build the model. Raise MismatchError if writing it back would erase an unknown field."""
@@ -144,6 +207,13 @@ class Model(Instance):
         return made
 
 
+def _is_for_pydantic(value: Any) -> bool:
+    """Return whether `value` holds no dict or array, whose keys or dtype pydantic may miss."""
+    if isinstance(value, list | tuple | deque):
+        return all(map(_is_for_pydantic, value))
+    return not (isinstance(value, dict) or hasattr(value, "dtype"))
+
+
 @dataclass
 class PydanticField(Converter):
     """Converts a field whose type only pydantic knows, such as a URL, via its JSON form."""
@@ -157,9 +227,11 @@ class PydanticField(Converter):
                 self._refuse_dropped_fields(value, valid)
             return valid
         valid = construct(self.adapter.validate_python, value)
-        with suppress(TypeError):
-            objects.encode(value)
-            return value
+        # Earlier releases read these types only in their JSON form.
+        if not isinstance(value, PurePath | deque | OrderedDict | defaultdict | Counter):
+            with suppress(TypeError):
+                objects.encode(value)
+                return value
         return construct(self.adapter.dump_python, valid, mode="json")
 
     def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:

@@ -19,9 +19,36 @@ def _zone_names() -> set[str]:
     return available_timezones() - {"localtime"}
 
 
+def from_pandas(value: Any) -> Any:
+    """Return a pandas Timestamp or Timedelta as Python's equal value, and others unchanged."""
+    pandas = sys.modules.get("pandas")
+    if pandas is None or type(value) not in (pandas.Timestamp, pandas.Timedelta):
+        return value
+    is_moment = isinstance(value, datetime)
+    if value.nanosecond if is_moment else value.nanoseconds:
+        raise WrongTypeError(
+            f'cannot store the nanoseconds of {value!r}; use .round("us") or .to_numpy()'
+        )
+    return value.to_pydatetime() if is_moment else value.to_pytimedelta()
+
+
 def to_fields(value: datetime | time) -> list[Any]:
     """Return the local time, the `fold` attribute and the time zone of `value`."""
+    if value.tzinfo is not None and type(value.tzinfo) not in (timezone, ZoneInfo):
+        value = _in_standard_zone(value)
     return [value.replace(tzinfo=None).isoformat(), value.fold, _from_zone(value.tzinfo)]
+
+
+def _in_standard_zone(value: datetime | time) -> datetime | time:
+    """Replace a library's time zone by the ZoneInfo of the same name, or else by its offset."""
+    if (offset := value.utcoffset()) is None:
+        return value
+    # pytz has the name, and dateutil only the path of the zone's file.
+    source = getattr(value.tzinfo, "zone", None) or getattr(value.tzinfo, "_filename", "")
+    if (name := str(source).rpartition("zoneinfo/")[2]) and name in _zone_names():
+        if (named := value.replace(tzinfo=ZoneInfo(name))).utcoffset() == offset:
+            return named
+    return value.replace(tzinfo=timezone(offset))
 
 
 def _from_zone(zone: Any) -> Any:
@@ -32,9 +59,6 @@ def _from_zone(zone: Any) -> Any:
     if type(zone) is timezone:
         offset, name = zone.utcoffset(None), zone.tzname(None)
         return [offset // _MICROSECOND, None if name == timezone(offset).tzname(None) else name]
-    # pydantic has its own class for the fixed offset of every time that it parses.
-    if type(zone) is getattr(sys.modules.get("pydantic_core"), "TzInfo", None):
-        return _from_zone(timezone(zone.utcoffset(None)))
     raise WrongTypeError(
         f"cannot store the time zone {zone!r}; convert the time with .astimezone() to a"
         " datetime.timezone or a zoneinfo.ZoneInfo with an IANA name"

@@ -7,18 +7,19 @@ import inspect
 import re
 import sys
 import typing
-from collections import abc
+from collections import Counter, OrderedDict, abc, defaultdict, deque
 from enum import Enum
 from functools import lru_cache
+from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Any, get_args, get_origin
 
-from dynamo_ray.codecs import arrays, converters, objects, records
+from dynamo_ray.codecs import arrays, converters, objects, records, times
 from dynamo_ray.codecs.converters import Converter, MismatchError
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 _COLLECTIONS: dict[Any, tuple[type, ...]] = {
-    **{kind: (kind,) for kind in (list, tuple, set, frozenset)},
+    **{kind: (kind,) for kind in (list, tuple, set, frozenset, deque)},
     abc.Sequence: (list, tuple),
     abc.MutableSequence: (list,),
     abc.Set: (set, frozenset),
@@ -38,6 +39,7 @@ class TypedCodec:
     name: str
     converter: Converter
     reads_back: bool
+    has_models: bool = False
 
     def encode(self, value: Any) -> bytes:
         try:
@@ -49,7 +51,7 @@ class TypedCodec:
         return data
 
     def decode(self, data: bytes) -> Any:
-        return self.converter.convert(objects.decode(data), False)
+        return self.converter.convert(objects.decode(data, self.has_models), False)
 
 
 def for_type(kind: Any) -> TypedCodec:
@@ -71,7 +73,9 @@ def _for_type(kind: Any, name: str) -> TypedCodec:
             f"cannot resolve the annotations of {name} ({error}); define or import their types at"
             " the top level of the module, or create the client there and pass it to the task"
         ) from error
-    return TypedCodec(name, converter, builder.reads_back)
+    for model in builder.models:
+        model.converts = not builder.has_union_of_records
+    return TypedCodec(name, converter, builder.reads_back, bool(builder.models))
 
 
 def _name(kind: Any) -> str:
@@ -83,11 +87,11 @@ def _is_model(kind: type) -> bool:
 
 
 class _Scope(typing.NamedTuple):
-    """The context for resolving a type annotation: field name, TypeVar values, pydantic model."""
+    """The context for resolving a type annotation: field name, TypeVar values, pydantic config."""
 
     field: str
     variables: dict[Any, Any]
-    model: Any = None
+    config: Any = None  # None outside a class of pydantic
 
     def resolve(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         return tuple(
@@ -100,6 +104,7 @@ class _Builder:
 
     def __init__(self) -> None:
         self.reads_back = False
+        self.models: list[records.Model] = []
         self.has_union_of_records = False
         # Records and aliases can refer to themselves. Their arguments may be unhashable.
         self._named: list[tuple[Any, Converter]] = []
@@ -133,11 +138,11 @@ class _Builder:
             return converters.OneOf(members, NoneType in args)
         if isinstance(kind, type) and (built := self._class(kind, args, scope)):
             return built
-        if scope.model:
+        if scope.config is not None:
             from pydantic import TypeAdapter
 
             config: Any = {"arbitrary_types_allowed": True}
-            if scope.model.model_config.get("extra") == "ignore":
+            if scope.config.get("extra") == "ignore":
                 config["extra"] = "ignore"  # for the TypedDicts within the field
             adapter = TypeAdapter(hint, config=config)
             return records.PydanticField(adapter)
@@ -148,16 +153,21 @@ class _Builder:
         )
 
     def _class(self, kind: Any, args: tuple[Any, ...], scope: _Scope) -> Converter | None:
+        if issubclass(kind, PurePath):
+            return converters.Leaf(kind) if scope.config is None else None
+        if scope.config is not None and kind in (deque, OrderedDict, defaultdict, Counter):
+            return None  # stored in pydantic's JSON form
         if kind is tuple and args and args[-1] is not ...:
             return converters.FixedTuple([self.build(arg, scope) for arg in args])
         if kind in _COLLECTIONS:
             build = self._hashable if issubclass(kind, abc.Set) else self.build
             return converters.Collection(_COLLECTIONS[kind], build(args[0] if args else Any, scope))
-        if kind in (dict, abc.Mapping, abc.MutableMapping):
-            key, item = args or (Any, Any)
-            return converters.Dictionary(self._hashable(key, scope), self.build(item, scope))
+        if kind in (*objects.DICTS, abc.Mapping, abc.MutableMapping):
+            key, item = (*args, Any, Any)[:2]
+            made = kind if kind in objects.DICTS else dict
+            return converters.Dictionary(self._hashable(key, scope), self.build(item, scope), made)
         if issubclass(kind, Enum):
-            by_value = scope.model and scope.model.model_config.get("use_enum_values")
+            by_value = scope.config and scope.config.get("use_enum_values")
             return converters.EnumMember(kind, bool(by_value))
         if objects.is_leaf_type(kind):
             for scalar in get_args(args[-1]) if args else ():
@@ -202,11 +212,12 @@ class _Builder:
         self._named.append(((kind, args), record))
         self.reads_back |= _may_change_fields(kind, hints)
         variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
-        model = kind if isinstance(record, records.Model) else None
+        config = records.pydantic_config(kind)
         for name, hint in hints.items():
-            scope = _Scope(f"{_name(kind)}.{name}", variables, model)
+            scope = _Scope(f"{_name(kind)}.{name}", variables, config)
             record.fields[name] = self.build(hint, scope)
         if isinstance(record, records.Model):
+            self.models.append(record)
             record.may_hold_typed_dict = any(type(one) is records.Record for _, one in self._named)
             record.may_hold_union_of_records = self.has_union_of_records
         return record
@@ -253,8 +264,16 @@ def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
-    parameters, hints = inspect.signature(kind).parameters, _hints(kind)
+    parameters, hints = dict(inspect.signature(kind).parameters), _hints(kind)
     hints = {name: hints.get(name, Any) for name in names}
+    if records.is_pydantic(kind):  # whose signature has the aliases
+        by_alias = {
+            alias: name
+            for name, one in kind.__pydantic_fields__.items()
+            for alias in (one.alias, one.validation_alias)
+            if isinstance(alias, str)
+        }
+        parameters = {by_alias.get(name, name): one for name, one in parameters.items()}
     required = {name for name, one in parameters.items() if one.default is one.empty}
     if unstored := required - hints.keys():
         raise BadRequestError(
@@ -271,7 +290,7 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 def _parts(value: Any) -> dict[Any, Any] | None:
     """Return {index or name: item} for a list, tuple, dict, dataclass or model, or else None."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
@@ -292,11 +311,11 @@ def _check_same(value: Any, back: Any, path: str) -> None:
     if parts is None or parts_back is None:
         if _is_same_leaf(value, back):
             return
-    elif type(value) is type(back) and parts.keys() == parts_back.keys():
+    elif _is_same_class(value, back) and parts.keys() == parts_back.keys():
         for key, part in parts.items():
             _check_same(part, parts_back[key], f"{path}[{key!r:.60}]")
         return
-    if type(value) is not type(back):
+    if not _is_same_class(value, back):
         raise BadRequestError(
             f"{path} would be read back as {type(back).__name__}, not {type(value).__name__};"
             " convert it, or give each class of a union a Literal field that identifies it"
@@ -307,7 +326,12 @@ def _check_same(value: Any, back: Any, path: str) -> None:
     )
 
 
+def _is_same_class(value: Any, back: Any) -> bool:
+    return type(value) is type(back) or (type(value) in objects.DICTS and isinstance(back, dict))
+
+
 def _is_same_leaf(value: Any, back: Any) -> bool:
+    value = times.from_pandas(value)
     kind = type(value)
     if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
         return objects.encode(value) == objects.encode(back)

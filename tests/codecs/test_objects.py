@@ -7,9 +7,9 @@ import struct
 import subprocess
 import sys
 import tracemalloc
-from collections import OrderedDict, namedtuple
+from collections import namedtuple
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, time, timedelta, timezone
 from http import HTTPStatus
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -140,7 +140,7 @@ def test_encoding_or_decoding_a_large_array_makes_only_one_copy_in_memory() -> N
 @pytest.mark.parametrize(
     "value, advice",
     [
-        (OrderedDict(), "plain dict"),
+        (type("Own", (dict,), {})(), "plain dict"),
         (type("Text", (str,), {})(), "plain str"),
         (namedtuple("Point", "x")(1), "codec=Point"),
         (HTTPStatus.OK, "codec=HTTPStatus"),
@@ -153,7 +153,8 @@ def test_encoding_or_decoding_a_large_array_makes_only_one_copy_in_memory() -> N
         (pd.Timestamp(1), "to_numpy"),
         (pd.Timedelta(1), "to_numpy"),
         (pd.DataFrame(), "pyarrow.table"),
-        (datetime(2020, 1, 1, tzinfo=tz.tzlocal()), "astimezone"),
+        (time(tzinfo=tz.gettz("Europe/Paris")), "astimezone"),
+        (pd.NaT, "use None"),
         (pa.table({"a": pa.array([b"\xff"]).view(pa.string())}), "invalid"),
         (print, "cloudpickle"),
     ],

@@ -263,7 +263,7 @@ def test_typed_dict_in_a_model_preserves_unknown_fields() -> None:
         (make_dataclass("Job", [("run", "Missing")]), "cannot resolve"),
         (make_dataclass("Job", [("run", InitVar[int])]), "not a field"),
         (set[Item], "use a list"),
-        (Path, "cannot store the type Path;"),
+        (range, "cannot store the type range;"),
     ],
 )
 def test_creating_a_codec_for_an_unsupported_type_fails(kind: Any, message: str) -> None:

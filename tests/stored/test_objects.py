@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import numpy as np
 import pyarrow as pa
+import pydantic
 
 from dynamo_ray import codec
 
@@ -40,3 +42,26 @@ def test_object_codec_decodes_its_golden_file_and_encodes_the_same_bytes() -> No
 
 def test_arrow_table_encoded_in_format_version_1_can_still_be_decoded() -> None:
     assert codec("objects").decode((SAMPLES / "table").read_bytes()) == TABLE
+
+
+class Patch(pydantic.BaseModel):
+    price: int = 1
+    parts: list[object]
+
+
+PATCH = Patch(
+    parts=[
+        Path("a"),
+        PurePosixPath("b"),
+        deque([1], 2),
+        OrderedDict(b=1, a=2),
+        Counter("aab"),
+        defaultdict(list, a=[1]),
+    ]
+)
+
+
+def test_paths_collections_and_unset_fields_keep_their_stored_form() -> None:
+    back = codec(Patch).decode(stored := (SAMPLES / "patch").read_bytes())
+    assert (repr(back), back.model_fields_set) == (repr(PATCH), {"parts"})
+    assert codec(Patch).encode(PATCH) == stored
