@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -16,7 +18,7 @@ from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, itera
 from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.codecs.add_ons import SHARED
-from dynamo_ray.errors import ConflictError, WrongTypeError
+from dynamo_ray.errors import ConflictError, DynamoError, UnavailableError, WrongTypeError
 from dynamo_ray.resolvers import Sibling, conflict_of, resolved_bytes
 from dynamo_ray.rows import catalog
 from dynamo_ray.rows.column_types import ColumnTypes
@@ -31,6 +33,7 @@ BASIC_CODECS = (None, "bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle"
 JSON_ROWS = (None, "json")
 TABLE_ROWS = 4096
 TABLE_BYTES = 8 << 20
+DRIVER_BLOCKS = 2  # so few rows are read sooner than a Ray job starts
 ERROR, LIST = "error", "list"
 
 
@@ -59,18 +62,61 @@ async def for_whole_rows(read: ReadSpec, key: tuple[str, ...], given: ColumnType
 
     is_json = read.codec in JSON_ROWS
     async with await open_async(read.arguments) as client:
-        recorded, prefixes = await catalog.recorded(client, read.prefix, key, is_json)
+        recorded, prefixes, others = await catalog.recorded(client, read.prefix, key, is_json)
     codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
-    rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec))
+    rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec, key), others)
     return replace(read, rows=rows, codec=codec)
 
 
 def tables(read: ReadSpec, partitions: Sequence[int]) -> Iterator[pa.Table]:
     """Read these partitions of a cluster, and yield their keys and values as Arrow tables."""
-    return iterate(_tables(read, partitions))
+    return iterate(_tables(read, partitions, _values, _table))
 
 
-async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
+def with_one_schema(read: ReadSpec, partitions: int, in_tasks: Callable[..., Any]) -> ReadSpec:
+    """Read all rows once, and return `read` with the column types that hold them all.
+
+    The recorded types are not enough, because `put`, `update` and `load` do not change them.
+    `in_tasks` makes a Dataset from a function like `tables`.
+    """
+    from dynamo_ray.rows.inference import Found
+
+    assert read.rows is not None
+    found = None
+    with suppress(UnavailableError):  # the tasks may reach nodes that the driver cannot
+        first = list(islice(_found_types(read, range(partitions)), DRIVER_BLOCKS))
+        if len(first) < DRIVER_BLOCKS:
+            found = [row for table in first for row in table.to_pylist()]
+    if found is None:
+        found = in_tasks(partial(_found_types, read)).iter_rows()
+    blocks = ({n: Found(*one) for n, one in json.loads(row["found"]).items()} for row in found)
+    return replace(read, rows=replace(read.rows, columns=read.rows.columns_of(blocks)))
+
+
+def _found_types(read: ReadSpec, partitions: Sequence[int]) -> Iterator[pa.Table]:
+    """Yield one row for each block, which describes its columns.
+
+    An unreadable row is left to the pass that returns it, since it may be mended by then.
+    """
+
+    def readable(*arguments: Any) -> list[Any]:
+        with suppress(DynamoError, ValueError):
+            return _values(*arguments)
+        return []
+
+    def describe(read: ReadSpec, keys: list[bytes], values: list[Any], _: bool) -> pa.Table:
+        assert read.rows is not None
+        return pa.table({"found": [json.dumps(read.rows.found_in(keys, values))]})
+
+    return iterate(_tables(read, partitions, readable, describe))
+
+
+async def _tables(
+    read: ReadSpec,
+    partitions: Sequence[int],
+    values_of: Callable[..., list[Any]],
+    table_of: Callable[..., pa.Table],
+) -> AsyncGenerator[pa.Table, None]:
     async with admin_session(read.arguments) as (session, credentials):
         async with open_reader(session, credentials) as reader:
             keys: list[bytes] = []
@@ -82,17 +128,21 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
                     for key, state in zip(rows.keys, rows.states, strict=True):
                         if not (siblings := shown_at(state, now_ms)):
                             continue
+                        if read.rows and not read.rows.owns(
+                            key, partial(_value, read, key, siblings[:1])
+                        ):
+                            continue
                         shared = sum(SHARED.matches(one.value) for one in siblings)
-                        for value in _values(read, key, siblings, shared):
+                        for value in values_of(read, key, siblings, shared):
                             keys.append(key)
                             values.append(value)
                         size += len(key) + sum(len(one.value) for one in siblings)
                         has_shared |= shared > 0
                     if len(keys) >= TABLE_ROWS or size >= TABLE_BYTES:
-                        yield _table(read, keys, values, has_shared)
+                        yield table_of(read, keys, values, has_shared)
                         keys, values, size, has_shared = [], [], 0, False
             if keys:
-                yield _table(read, keys, values, has_shared)
+                yield table_of(read, keys, values, has_shared)
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
@@ -153,6 +203,6 @@ def _table(read: ReadSpec, keys: list[bytes], values: list[Any], has_shared: boo
     if read.codec in BASIC_CODECS:
         with suppress(pa.ArrowException, OverflowError):
             return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
-    from dynamo_ray.rows.arrays import inferred_array
+    from dynamo_ray.rows.inference import inferred_array
 
     return pa.table({"key": pa.array(keys, pa.binary()), "value": inferred_array(values)})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -79,7 +80,10 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
     recorded: list[ColumnTypes] = []
 
     async def parts() -> AsyncIterator[Iterable[Item | Failure]]:
-        for table in filter(len, given):
+        from dynamo_ray.rows.ray_lists import with_lists  # it needs numpy
+
+        for block in filter(len, given):
+            table = block if writing.codec == "cloudpickle" else with_lists(block, is_json)
             names = table.column_names
             try:
                 if problem := missing_column("row", names, key_columns(key, names)):
@@ -93,13 +97,23 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
                     keys = keys_of(batch, key, prefix)
                     yield [Failure(one if type(one) is bytes else None, error) for one in keys]
             else:
-                yield row_items(table, key, prefix, encode)
+                inner = await catalog.nested(client, prefix)
+                yield map(partial(_unless_within, inner), row_items(table, key, prefix, encode))
 
     tally = await write_all(client, parts(), writing.options, lambda tally: None)
     # Another job may have deleted the types, if it found no rows yet.
     for types in recorded if tally.stopped is None else ():
         await catalog.record(client, prefix, types, is_json)
     return tally
+
+
+def _unless_within(prefixes: tuple[bytes, ...], item: Item | Failure) -> Item | Failure:
+    """Refuse a row whose key belongs to one of the tables with these prefixes."""
+    if not (isinstance(item, Item) and item.key[:-1].startswith(prefixes)):
+        return item
+    other = max(filter(item.key.startswith, prefixes))
+    why = f"the key belongs to the table with the prefix {other!r}; {catalog.OVERLAP_ADVICE}"
+    return Failure(item.key, BadRequestError(why))
 
 
 def _batch_error(tally: Tally) -> BatchError:
@@ -116,10 +130,14 @@ def missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> st
 
 
 def _items(writing: WriteSpec, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
+    from dynamo_ray.rows.ray_lists import with_lists  # it needs numpy
+
     key_column, value_column = writing.columns
     encode = row_encoder(writing.codec) if writing.codec is not None else value_bytes
     previous = None
-    for table in given:
+    for block in given:
+        is_kept = writing.codec in (None, "bytes", "cloudpickle")
+        table = block if is_kept else with_lists(block, writing.codec in ("json", "msgpack"))
         # Blocks can have different schemas, so each one is checked.
         problem = missing_column("row", table.column_names, writing.columns)
         for batch in table.to_batches(TABLE_ROWS):

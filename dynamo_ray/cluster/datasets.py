@@ -29,6 +29,7 @@ from dynamo_ray.cluster.dataset_reading import (
     ReadSpec,
     for_whole_rows,
     tables,
+    with_one_schema,
 )
 from dynamo_ray.cluster.dataset_writing import WriteSpec, missing_column, sum_counts, write_tables
 from dynamo_ray.codecs import CodecName
@@ -61,6 +62,7 @@ def read_dataset(
     By default, the columns are `key` and `value`, as bytes. If the values are table rows, pass
     `key`, the name of the key column (or several). The columns then have the types that
     `write_dataset` recorded. For rows that `load` or a client wrote, `schema` can give the types.
+    With `key`, this call reads the rows once, to find one schema that holds them all.
 
     Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes
@@ -94,12 +96,16 @@ def read_dataset(
     read = ReadSpec(arguments, siblings, codec, key_prefix)
     from dynamo_ray.actors.datasets import dataset_of
 
-    if names:
-        read = run_in_thread(for_whole_rows(read, names, types_of(schema or ())))
+    given = types_of(schema or ())
     partitions = run_in_thread(_partitions(arguments))
-    return dataset_of(
-        partial(tables, read), partitions, read.schema, blocks, bool(key_prefix), cluster
-    )
+
+    def in_tasks(task: Any) -> Any:
+        return dataset_of(task, partitions, read.schema, blocks, bool(key_prefix), cluster)
+
+    if names:
+        read = run_in_thread(for_whole_rows(read, names, given))
+        read = with_one_schema(read, partitions, in_tasks)
+    return in_tasks(partial(tables, read))
 
 
 def write_dataset(
@@ -145,7 +151,7 @@ def write_dataset(
     from dynamo_ray.actors.datasets import write_to
 
     if names:
-        run_in_thread(_forget_unused_types(writing))
+        run_in_thread(_prepare_prefix(writing))
     return sum_counts(write_to(dataset, partial(write_tables, writing)))
 
 
@@ -165,9 +171,9 @@ def _key_names(key: Any) -> tuple[str, ...]:
     return () if key is None else tuple(dict.fromkeys(names))
 
 
-async def _forget_unused_types(writing: WriteSpec) -> None:
+async def _prepare_prefix(writing: WriteSpec) -> None:
     async with await open_async(writing.arguments) as client:
-        await catalog.forget_if_unused(client, writing.prefix)
+        await catalog.prepare(client, writing.prefix)
 
 
 def _options(given: dict[str, Any]) -> WriteOptions:

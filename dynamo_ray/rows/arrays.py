@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import base64
 import math
+from collections import deque
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import accumulate, chain
+from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
@@ -17,48 +19,21 @@ import numpy as np
 import pyarrow as pa
 
 from dynamo_ray.actors.object_column import object_column, ragged_tensor_type, tensor_type
+from dynamo_ray.codecs.objects import DICTS
 from dynamo_ray.rows import times
 from dynamo_ray.rows.column_types import (
     BYTES,
     FLOATS,
     INTEGERS,
     LISTS,
-    OBJECT,
     TENSORS,
     TEXT,
     ColumnType,
-    described,
 )
 
 # What `typed_array` raises for a value that does not fit the type.
 MISMATCH = (ValueError, TypeError, ArithmeticError, pa.ArrowNotImplementedError)
 TIMES = {"timestamp": datetime, "time": time, "duration": timedelta}
-
-
-def inferred_array(values: list[Any]) -> pa.Array:
-    """Return `values` as an Arrow array of their inferred type, or else of Python objects."""
-    try:
-        return typed_array(_inferred(values), values, is_json=False)
-    except MISMATCH:
-        return object_column(values)
-
-
-def _inferred(values: list[Any]) -> ColumnType:
-    present = [one for one in values if one is not None]
-    classes = set(map(type, present))
-    if classes == {np.ndarray} and len({(one.dtype, one.shape) for one in present}) == 1:
-        if present[0].dtype.kind in "biuf" and present[0].ndim and len(present) == len(values):
-            element = described(pa.from_numpy_dtype(present[0].dtype))
-            return ["tensor", element, list(present[0].shape)]
-    if classes == {list}:
-        inner = _inferred([*chain.from_iterable(present)])
-        return OBJECT if inner[0] in ("object", "tensor") else ["list", inner]
-    # As a struct, each dict would get the keys of all others, also when Ray joins blocks.
-    if classes & {dict, list, tuple, set, np.ndarray}:
-        return OBJECT
-    if len(classes) > 1 and classes != {int, float}:
-        return OBJECT
-    return described(pa.array(present).type)
 
 
 def typed_array(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
@@ -72,11 +47,13 @@ def typed_array(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
     if name == "dictionary":
         return typed_array(kind[1], values, is_json).dictionary_encode()
     if name == "struct":
-        return _structs(kind[1], _only(values, dict), is_json)
+        return _structs(kind[1], _only(values, *DICTS), is_json)
     if name == "map":
         return _maps(kind, values, is_json)
     if name in LISTS:
-        return _lists(kind, _only(values, list, tuple, np.ndarray), is_json)
+        if is_json:  # earlier releases stored a vector with its shape
+            values = [_tensor(one, 1)["data"] if type(one) is dict else one for one in values]
+        return _lists(kind, _only(values, list, tuple, set, frozenset, deque, np.ndarray), is_json)
     if name in TENSORS:
         return _tensors(kind, values, is_json)
     if name in TIMES:
@@ -105,6 +82,8 @@ def _scalars(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
         return pa.array(parsed(lambda text: base64.b64decode(text, validate=True), bytes), arrow)
     if name in ("date32", "date64"):
         return pa.array(parsed(date.fromisoformat, date), arrow)
+    if name in TEXT:
+        values = [str(one) if isinstance(one, PurePath) else one for one in values]
     return pa.array(
         _only(values, int if name in INTEGERS else str if name in TEXT else bool), arrow
     )
@@ -170,7 +149,7 @@ def _structs(fields: dict[str, ColumnType], values: list[Any], is_json: bool) ->
 
 
 def _maps(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
-    lists = [[*one.items()] if type(one) is dict else one for one in _only(values, dict, list)]
+    lists = [[*one.items()] if type(one) in DICTS else one for one in _only(values, *DICTS, list)]
     pairs = _only([pair for one in lists for pair in one or ()], list, tuple)
     keys = typed_array(kind[1], [key for key, _ in pairs], is_json)
     items = typed_array(kind[2], [item for _, item in pairs], is_json)
@@ -195,6 +174,9 @@ def _elements(value: Any) -> Any:
 def _tensors(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
     name, element, shape = kind
     parts = [None if one is None else _tensor(one, shape) for one in values]
+    for part in parts if is_json and element[0] in FLOATS else ():
+        if part and None in part["data"]:  # NaN is stored as null, which numpy cannot hold
+            part["data"] = [math.nan if one is None else one for one in part["data"]]
     if name == "ragged_tensor":
         fields = {"data": ["large_list", element], "shape": ["list", ["int64"]]}
         storage = _structs(fields, parts, is_json)

@@ -46,6 +46,11 @@ def types_of(schema: pa.Schema) -> ColumnTypes:
                 f"the column {field.name!r} has type {field.type}, which cannot be read back;"
                 " convert or drop the column"
             ) from None
+        if found[field.name][:2] in (["tensor", ["date32"]], ["ragged_tensor", ["date32"]]):
+            raise WrongTypeError(
+                f"the column {field.name!r} holds lists of dates, which Ray Data damages when it"
+                ' converts them from numpy; pass batch_format="pyarrow" to map_batches'
+            )
     return found
 
 
@@ -130,7 +135,7 @@ def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     both = dict(old)
     for name, kind in new.items():
         try:
-            both[name] = _common(old.get(name, NULL), kind)
+            both[name] = common(old.get(name, NULL), kind)
         except ValueError:
             if is_json and not (is_plain(old[name]) and is_plain(kind)):
                 raise WrongTypeError(
@@ -142,13 +147,13 @@ def merged(old: ColumnTypes, new: ColumnTypes, is_json: bool) -> ColumnTypes:
     return both
 
 
-def _common(one: ColumnType, other: ColumnType) -> ColumnType:
+def common(one: ColumnType, other: ColumnType) -> ColumnType:
     """Return a column type that can hold the values of both types, or raise ValueError."""
     if one == other or NULL in (one, other):
         return other if one == NULL else one
     names = {one[0], other[0]}
     if "dictionary" in names:
-        return _common(*(kind[1] if kind[0] == "dictionary" else kind for kind in (one, other)))
+        return common(*(kind[1] if kind[0] == "dictionary" else kind for kind in (one, other)))
     if names <= INTEGERS.keys():
         ends = [INTEGERS[name][at] for name in names for at in (0, -1)]
         for name, span in INTEGERS.items():
@@ -160,10 +165,10 @@ def _common(one: ColumnType, other: ColumnType) -> ColumnType:
     elif names <= {*TEXT} or names <= {*BYTES}:
         return ["large_string" if one[0] in TEXT else "large_binary"]
     elif names <= {*LISTS}:
-        return ["large_list" if "large_list" in names else "list", _common(one[1], other[1])]
+        return ["large_list" if "large_list" in names else "list", common(one[1], other[1])]
     elif names == {"struct"}:
         left, right = one[1], other[1]
-        return ["struct", {n: _common(left.get(n, NULL), right.get(n, NULL)) for n in left | right}]
+        return ["struct", {n: common(left.get(n, NULL), right.get(n, NULL)) for n in left | right}]
     elif names == {"decimal"}:
         scale = max(one[2], other[2])
         if (digits := max(one[1] - one[2], other[1] - other[2]) + scale) <= DECIMAL_DIGITS:
@@ -171,10 +176,25 @@ def _common(one: ColumnType, other: ColumnType) -> ColumnType:
     elif names in ({"timestamp"}, {"time"}, {"duration"}) and one[2:] == other[2:]:
         return max(one, other, key=lambda kind: UNITS.index(kind[1]))
     # Tensors of a fixed shape are stored flat, so only the shape of a vector is evident.
-    elif names <= {*TENSORS} and _dimensions(one) == _dimensions(other) == 1:
-        return ["ragged_tensor", _common(one[1], other[1]), 1]
+    elif is_vector(one) and is_vector(other):
+        return ["ragged_tensor", common(one[1], other[1]), 1]
+    # Ray turns lists into tensors in some blocks only.
+    elif all(kind[0] in LISTS or is_vector(kind) for kind in (one, other)):
+        return ["list", common(one[1], other[1])]
     raise ValueError("no common type")
 
 
-def _dimensions(tensor: ColumnType) -> int:
-    return tensor[2] if isinstance(tensor[2], int) else len(tensor[2])
+def is_vector(kind: ColumnType) -> bool:
+    """Return whether `kind` is a tensor of one dimension."""
+    return kind[0] in TENSORS and (kind[2] if isinstance(kind[2], int) else len(kind[2])) == 1
+
+
+def with_doubles(kind: ColumnType) -> ColumnType:
+    """Return `kind` with float64 in place of each narrower float."""
+    if kind[0] == "struct":
+        return ["struct", {name: with_doubles(one) for name, one in kind[1].items()}]
+    if kind[0] == "map":
+        return ["map", kind[1], with_doubles(kind[2])]
+    if kind[0] in (*LISTS, *TENSORS, "dictionary"):
+        return [kind[0], with_doubles(kind[1]), *kind[2:]]
+    return ["double"] if kind[0] in FLOATS else kind

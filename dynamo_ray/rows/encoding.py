@@ -124,7 +124,6 @@ class RowEncoder:
 
     if_missing: str  # the advice for a row that lacks a value
     keeps_bytes: bool = False  # whether text may hold bytes that are not UTF-8
-    keeps_nan: bool = False  # whether NaN and infinity are written as in Python, and not as null
     notes: set[str] = field(default_factory=set)
 
     def key(self, row: dict[str, Any], columns: Sequence[str]) -> bytes:
@@ -193,9 +192,7 @@ class RowEncoder:
 
     def json(self, value: Any) -> str:
         try:
-            return json.dumps(
-                value, ensure_ascii=False, default=self._in_json, allow_nan=self.keeps_nan
-            )
+            return json.dumps(value, ensure_ascii=False, default=self._in_json, allow_nan=False)
         except (ValueError, TypeError):  # the value contains a Number, a JsonText, NaN or infinity
             return self._verbatim_json(value)
 
@@ -204,7 +201,7 @@ class RowEncoder:
             return value.text
         if isinstance(value, JsonText):
             return self._verbatim_json(value.value if value.is_nested else value.text)
-        if isinstance(value, float) and not (self.keeps_nan or math.isfinite(value)):
+        if isinstance(value, float) and not math.isfinite(value):
             self.notes.add(NON_FINITE_NOTE)
             return "null"
         if isinstance(value, dict):

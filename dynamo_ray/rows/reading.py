@@ -5,16 +5,16 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from decimal import Decimal
+from pickle import UnpicklingError
 from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray.actors.object_column import object_column
-from dynamo_ray.errors import WrongTypeError
-from dynamo_ray.rows.arrays import MISMATCH, inferred_array, typed_array
+from dynamo_ray.errors import DynamoError, WrongTypeError
+from dynamo_ray.rows.arrays import MISMATCH, typed_array
 from dynamo_ray.rows.column_types import (
     BYTES,
     FLOATS,
@@ -23,10 +23,11 @@ from dynamo_ray.rows.column_types import (
     TEXT,
     ColumnType,
     ColumnTypes,
-    is_plain,
     shown,
+    with_doubles,
 )
-from dynamo_ray.rows.encoding import lookup
+from dynamo_ray.rows.encoding import RowEncoder, lookup
+from dynamo_ray.rows.inference import Found
 from dynamo_ray.rows.writing import python_cells
 
 KEY_FIELD = rb"((?:[^:\\]|\\.)*):"
@@ -52,7 +53,7 @@ def _number(text: str) -> float | Decimal:
 _DECODER = json.JSONDecoder(parse_float=_number)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class TableBuilder:
     """Builds Arrow tables from stored rows, and infers the column types that are not known."""
 
@@ -62,14 +63,73 @@ class TableBuilder:
     recorded: ColumnTypes
     given: ColumnTypes  # by the caller, in place of the recorded ones
     to_dict: Callable[[Any], Any] | None  # for the instances of a codec by type
+    others: tuple[bytes, ...] = ()  # the prefixes of other tables, which overlap `prefixes`
+    columns: ColumnTypes | None = None  # of the whole table, once its rows have been seen
+
+    # Drivers and tasks of earlier releases pickle the first six fields as a list.
+    def __getstate__(self) -> list[Any]:
+        return [getattr(self, one.name) for one in dataclasses.fields(self)]
+
+    def __setstate__(self, state: list[Any]) -> None:
+        vars(self).update(zip((one.name for one in dataclasses.fields(self)), state, strict=False))
+
+    def owns(self, key: bytes, decoded: Callable[[], Any]) -> bool:
+        """Return whether a stored row belongs to this table rather than to one of the `others`.
+
+        Its table's prefix is what precedes its key columns in `key`, or else the longest one.
+        """
+        if not key.startswith(self.others):
+            return True
+        tables = [one for one in self.prefixes + self.others if key[:-1].startswith(one)]
+        # Another table may have any codec and any columns.
+        with suppress(DynamoError, ValueError, TypeError, UnpicklingError):
+            row = self.to_dict(decoded()) if self.to_dict else decoded()
+            if (prefix := key.removesuffix(RowEncoder("").key(row, self.key))) in tables:
+                return prefix in self.prefixes
+        return max(tables, key=len, default=key) in self.prefixes
+
+    def found_in(self, keys: list[bytes], values: list[Any]) -> dict[str, Found]:
+        """Return what one block of rows says about the type of each of its columns."""
+        return {
+            name: Found()
+            if self.given.get(name, NULL) != NULL
+            else Found.of(cells, self.recorded.get(name, NULL), self.is_json)
+            for name, cells in self._cells(keys, values).items()
+        }
+
+    def columns_of(self, blocks: Iterable[dict[str, Found]]) -> ColumnTypes | None:
+        """Return the column types that hold all these blocks, or None if there is no block."""
+        found: dict[str, Found] = {}
+        for block in blocks:
+            for name, one in block.items():
+                kind = self.recorded.get(name, NULL)
+                found[name] = found.get(name, Found()).join(one, kind, self.is_json)
+        if not found:
+            return None
+        is_class = self.to_dict is not None
+        # A class may ignore columns, which then must not seem to be null.
+        known = {
+            n: t for n, t in (self.recorded | self.given).items() if n in found or not is_class
+        }
+        return known | {
+            name: one.chosen(known.get(name, NULL), self.is_json, is_class)
+            for name, one in found.items()
+        }
 
     def table(self, keys: list[bytes], values: list[Any]) -> pa.Table:
+        columns = self.columns or self.columns_of([self.found_in(keys, values)]) or {}
+        cells, nulls = self._cells(keys, values), [None] * len(keys)
+        return pa.table(
+            {
+                name: self._column(name, columns.get(name, NULL), keys, cells.get(name, nulls))
+                for name in columns | cells
+            }
+        ).select(list(columns))
+
+    def _cells(self, keys: list[bytes], values: list[Any]) -> dict[str, list[Any]]:
         rows = [self._row(key, value) for key, value in zip(keys, values, strict=True)]
-        present = dict.fromkeys(name for row in rows for name in row)
-        # A type may ignore columns, which then must not seem to be null.
-        known = [one for one in self.recorded | self.given if one in present or not self.to_dict]
-        names = dict.fromkeys(known) | present
-        return pa.table({n: self._column(n, keys, [row.get(n) for row in rows]) for n in names})
+        names = dict.fromkeys(name for row in rows for name in row)
+        return {name: [row.get(name) for row in rows] for name in names}
 
     def _row(self, key: bytes, value: Any) -> dict[str, Any]:
         row = self.to_dict(value) if self.to_dict else value
@@ -105,24 +165,26 @@ class TableBuilder:
                 return python_cells(name, typed_array(kind, [_from_text(kind, cell)], True))[0]
         return cell
 
-    def _column(self, name: str, keys: list[bytes], values: list[Any]) -> pa.Array:
-        kind = self.given.get(name) or self.recorded.get(name, NULL)
-        if kind == NULL:
-            return inferred_array(values)
+    def _column(
+        self, name: str, kind: ColumnType, keys: list[bytes], values: list[Any]
+    ) -> pa.Array:
         if name in self.given and self.is_json:
             values = [_from_text(kind, one) for one in values]
         try:
             return typed_array(kind, values, self.is_json)
         except MISMATCH:
-            if name not in self.given and (is_plain(kind) or not self.is_json):
-                return object_column(values)  # these values need no type to be right
+            if name in self.given:  # the caller asked for narrow floats, so Arrow rounds them
+                with suppress(*MISMATCH):
+                    wide = typed_array(with_doubles(kind), values, self.is_json)
+                    return wide.cast(typed_array(kind, [], self.is_json).type)
             for key, value in zip(keys, values, strict=True):
                 try:
                     typed_array(kind, [value], self.is_json)
                 except MISMATCH:
                     raise WrongTypeError(
                         f"the key {key[:100]!r} has {value!r:.100} in the column {name!r}, which"
-                        f" does not fit {shown(kind)}; correct it, or give another type in schema="
+                        f" does not fit {shown(kind)}; correct it, give another type in schema=, or"
+                        " call read_dataset again if the row has changed since"
                     ) from None
             raise
 

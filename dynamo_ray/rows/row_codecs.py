@@ -8,8 +8,10 @@ from typing import Any
 
 from dynamo_ray.codecs import codec
 from dynamo_ray.codecs.converters import Converter, MismatchError
+from dynamo_ray.codecs.records import field_names
 from dynamo_ray.codecs.typed import TypedCodec
 from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.rows.instances import from_cell
 
 
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
@@ -21,25 +23,31 @@ def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
     found, converter = codec(given), _converter(given)
     if converter is None:
         return found.encode
-    left_out = set(key).difference(getattr(converter, "fields", ()))
+    left_out = set(key).difference(field_names(converter))
 
     def encode(value: Any) -> bytes:
         if left_out:
             value = {name: cell for name, cell in value.items() if name not in left_out}
         try:
-            value = converter.convert(value, False)
+            value = from_cell(converter, value)
         except MismatchError as error:
-            if key:  # a cell may be an instance already
-                raise WrongTypeError(f"the row is not a valid {found.name}: {error}") from None
+            raise WrongTypeError(f"the row is not a valid {found.name}: {error}") from None
         return found.encode(value)
 
     return encode
 
 
-def row_converter(given: Any) -> Callable[[Any], Any] | None:
-    """Return an instance-to-dict function if the user's codec `given` is a class, or else None."""
-    converter = _converter(given)
-    return None if converter is None else partial(converter.convert, storing=True)
+def row_converter(given: Any, key: Sequence[str] = ()) -> Callable[[Any], Any] | None:
+    """Return an instance-to-dict function if the user's codec `given` is a class, or else None.
+
+    The dict has the names of the fields, except where `key` names a field by its alias.
+    """
+    if (converter := _converter(given)) is None:
+        return None
+    to_dict, fields = partial(converter.convert, storing=True), field_names(converter)
+    if aliases := {fields[name]: name for name in key if fields.get(name) not in (None, name)}:
+        return lambda value: {aliases.get(name, name): one for name, one in to_dict(value).items()}
+    return to_dict
 
 
 def _converter(given: Any) -> Converter | None:

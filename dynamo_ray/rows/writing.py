@@ -17,8 +17,8 @@ from dynamo_ray.client.bulk_write import Failure, Item
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 from dynamo_ray.rows import times
 from dynamo_ray.rows.column_reader import ColumnReader, Leaf, masked, read_lists
-from dynamo_ray.rows.column_types import LISTS, PICKLED, ColumnType, described
-from dynamo_ray.rows.encoding import UNUSUAL_KEYS, RowEncoder, Unreadable
+from dynamo_ray.rows.column_types import LISTS, PICKLED, ColumnType, described, is_vector
+from dynamo_ray.rows.encoding import NON_FINITE_NOTE, UNUSUAL_KEYS, RowEncoder, Unreadable
 from dynamo_ray.rows.parquet_metadata import WriterMetadata
 
 BATCH_ROWS = 256
@@ -58,7 +58,7 @@ def row_items(
     table: pa.Table, key: Sequence[str], prefix: bytes, encode: Callable[[Any], bytes] | None
 ) -> Iterator[Item | Failure]:
     """Encode each row with `encode` (default: JSON); yield an Item, or a Failure on error."""
-    names, encoder = table.column_names, RowEncoder(NULL_KEY, keeps_nan=True)
+    names, encoder = table.column_names, RowEncoder(NULL_KEY)
     for batch in table.to_batches(BATCH_ROWS):
         columns = [(python_cells if encode else _json_cells)(name, batch[name]) for name in names]
         for found, *cells in zip(keys_of(batch, key, prefix), *columns, strict=True):
@@ -74,11 +74,22 @@ def row_items(
                 yield Failure(found, error)
             except (ValueError, TypeError) as error:
                 yield Failure(found, BadRequestError(str(error)))
+    if NON_FINITE_NOTE in encoder.notes:
+        note = 'write_dataset stores NaN and infinity as null in JSON; codec="objects" keeps them'
+        warnings.warn(note, stacklevel=1)
+
+
+def vectors(tensors: pa.ExtensionArray) -> pa.Array:
+    """Return a column of one-dimensional tensors as a column of lists."""
+    storage = tensors.storage
+    return storage.flatten()[0] if pa.types.is_struct(storage.type) else storage
 
 
 def _json_cells(name: str, array: pa.Array, is_key: bool = False) -> list[Any]:
     if getattr(array.type, "extension_name", "") == PICKLED:
         return [(_object_key if is_key else _object_cell)(name, one) for one in array.to_pylist()]
+    if not is_key and is_vector(described(array.type)):
+        array = vectors(array)
     field, no_file = pa.field(name, array.type), WriterMetadata({}, "")
     return ColumnReader(field, repeat(Leaf("", "")), no_file, Counter()).read(array, array)
 

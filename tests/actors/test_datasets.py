@@ -60,10 +60,12 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
 
 
 def test_parquet_rows_come_back_with_their_types(
-    cluster: dynamo_ray.Cluster, tmp_path: Path
+    cluster: dynamo_ray.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray.data
 
+    # As for a large table, tasks find the schema.
+    monkeypatch.setattr("dynamo_ray.cluster.dataset_reading.DRIVER_BLOCKS", 0)
     scores = pa.array([[0.1], None], pa.list_(pa.float32()))
     table = pa.table({"user_id": [1, 2], "day": [None, date(2026, 3, 4)], "scores": scores})
     pq.write_table(table, tmp_path / "features.parquet")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import pickle
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from itertools import count
@@ -18,6 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pydantic
 import pytest
+from numpy.typing import NDArray
+from ray.data.block import BlockAccessor
 from ray.data.extensions import ArrowTensorArray, ArrowVariableShapedTensorArray
 
 import dynamo_ray
@@ -25,8 +28,10 @@ from dynamo_ray.actors.object_column import object_column
 from dynamo_ray.add_ons import COLUMNS_PREFIX
 from dynamo_ray.cluster.by_address import client_at
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import BatchError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, BatchError, WrongTypeError
 from dynamo_ray.redis.logic.own_keys import is_own
+from dynamo_ray.rows.instances import listed
+from dynamo_ray.rows.reading import TableBuilder
 from tests.cli.bulk.loading import loaded
 from tests.support.loopback import Threaded
 
@@ -62,6 +67,13 @@ EVERY = pa.table(
 )
 
 
+class Blocks(list[pa.Table]):
+    """A stand-in for a Dataset."""
+
+    def iter_rows(self) -> list[Any]:
+        return [row for table in self for row in table.to_pylist()]
+
+
 class Store:
     """A prefix of a cluster that no other test uses."""
 
@@ -76,7 +88,8 @@ class Store:
         dynamo_ray.write_dataset(dataset, **self._options | options)
 
     def read(self, **options: Any) -> pa.Table:
-        (table,) = dynamo_ray.read_dataset(**self._options | options)
+        # Joining fails unless all blocks have one schema.
+        table = pa.concat_tables(dynamo_ray.read_dataset(**self._options | options))
         return table.sort_by(table.column_names[0])
 
     def put(self, values: dict[str, bytes]) -> None:
@@ -98,7 +111,8 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 def store(served: Threaded, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     module = "dynamo_ray.actors.datasets"
     monkeypatch.setattr(f"{module}.write_to", lambda data, write: map(write, data.tasks))
-    monkeypatch.setattr(f"{module}.dataset_of", lambda read, n, *_: list(read(range(n))))
+    monkeypatch.setattr(f"{module}.dataset_of", lambda read, n, *_: Blocks(read(range(n))))
+    monkeypatch.setattr("dynamo_ray.cluster.dataset_reading.TABLE_ROWS", 1)
     with client_at(served.address, served.cluster.token, timeout_s=30) as client:
         yield Store(served, client)
 
@@ -152,10 +166,13 @@ def test_cells_of_csv_get_their_types_from_a_schema(store: Store, tmp_path: Path
 
 
 @pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
-def test_nan_and_infinity_do_not_become_null(store: Store, kind: Any) -> None:
+def test_nan_and_infinity_become_null_only_in_json(store: Store, kind: Any) -> None:
     table = pa.table({"id": range(4), "x": pa.array([np.nan, -np.inf, None, -0.0], kind)})
-    store.write(table)
-    assert repr(store.read()["x"].to_pylist()) == "[nan, -inf, None, -0.0]"
+    with pytest.warns(UserWarning, match="NaN and infinity as null"):
+        store.write(table)
+    assert store.stored()["0"] == b'{"id": 0, "x": null}'
+    store.write(table, codec="objects")
+    assert repr(store.read(codec="objects")["x"].to_pylist()) == "[nan, -inf, None, -0.0]"
 
 
 @pytest.mark.parametrize(
@@ -205,12 +222,11 @@ def test_column_with_conflicting_types_across_blocks_needs_the_objects_codec(
 @pytest.mark.parametrize(
     ("column", "value"),
     [
-        ("vector", [0.123456789012]),
         ("price", "0.001"),
         ("seen", "2026-01-01T00:00:00"),
         ("clock", "01:02:03.000001"),
         ("day", 5),
-        ("nested", {"new": 1}),
+        ("nested", {"days": [1]}),
         ("tensor", [1.0]),
     ],
 )
@@ -333,3 +349,138 @@ def test_categorical_binary_key_is_restored_for_a_class_that_lacks_it(store: Sto
     store.write({"id": pa.array([b"abcd"]).dictionary_encode(), "n": [1]}, codec=Count)
     (table,) = dynamo_ray.read_dataset(**store._options, codec=Count)
     assert table.to_pylist() == [{"id": b"abcd", "n": 1}]
+
+
+class Priced(pydantic.BaseModel, extra="ignore"):
+    item_id: int = pydantic.Field(alias="itemId")
+    price: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("cost", "unitPrice"))
+
+
+@pydantic.dataclasses.dataclass
+class PricedRecord:
+    item_id: int = pydantic.Field(alias="itemId")
+    price: int = pydantic.Field(alias="unitPrice")
+
+
+@pytest.mark.parametrize("kind", [Priced, PricedRecord])
+def test_columns_are_matched_by_alias_or_by_name(store: Store, kind: Any) -> None:
+    options = {"key": "itemId", "codec": kind}
+    store.write({"itemId": [1], "unitPrice": ["250"]}, {"itemId": [2], "price": [3]}, **options)
+    assert store.read(**options).to_pydict() == {"itemId": [1, 2], "price": [250, 3]}
+
+
+def test_table_has_the_values_and_types_that_its_model_made(store: Store) -> None:
+    kind = pydantic.create_model(
+        "Stock", n=int | None, day=date | None, of=list[Priced], tags=set[str]
+    )
+    cells = {"id": [1, 2], "n": [3.0, np.nan], "day": [str(DAY), None], "tags": [["a"], []]}
+    store.write(cells | {"of": [[{"itemId": "7"}], []]}, codec=kind)
+    made = {"n": [3, None], "day": [DAY, None], "of": [[{"item_id": 7, "price": 0}], []]}
+    assert_same(store.read(codec=kind), pa.table(cells | made))
+
+
+def test_dataclass_converts_its_row_once(store: Store) -> None:
+    @dataclass
+    class Cents:
+        n: int
+
+        def __post_init__(self) -> None:
+            self.n = int(self.n) * 100
+
+    store.write({"id": [1], "n": ["2"]}, codec=Cents)
+    assert store.read(codec=Cents).to_pylist() == [{"id": 1, "n": 200}]
+
+
+@pytest.mark.parametrize("hint", [list[float], tuple[float, ...], NDArray[np.float32] | None])
+@pytest.mark.parametrize("column", [[[0.5, 2]], ArrowTensorArray.from_numpy(np.array([[0.5, 2]]))])
+def test_embedding_is_stored_in_the_type_of_its_field(store: Store, hint: Any, column: Any) -> None:
+    model = pydantic.create_model("Model", v=hint, __config__={"arbitrary_types_allowed": True})
+    for kind in model, make_dataclass("Plain", [("v", hint)]):
+        store.write({"id": [1], "v": column}, codec=kind)
+        assert list(store.read(codec=kind)["v"][0].as_py()) == [0.5, 2]
+
+
+@pytest.mark.parametrize("cell", [[0.5], [300], [None]])
+def test_array_of_integers_is_never_cut_to_fit(store: Store, cell: Any) -> None:
+    with pytest.raises(BatchError, match=r"value\.v"):
+        store.write({"id": [1], "v": [cell]}, codec=make_dataclass("C", [("v", NDArray[np.int8])]))
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+@pytest.mark.parametrize("forms", [["numpy"], ["pandas"], ["numpy", "pandas"]])
+@pytest.mark.parametrize("item", ["red", 7, {"sizes": ["S"], "n": [1]}, ["a"]])
+def test_lists_are_stored_after_map_batches(
+    store: Store, codec: str, forms: Any, item: Any
+) -> None:
+    cells = [[item], [item] * 2, [item], [item], [], [item], None, [item], []]
+    table = pa.table({"id": range(9), "x": cells})
+    blocks = [BlockAccessor.for_block(table[n : n + 2]) for n in range(0, 9, 2)]
+    for form in forms:
+        batches = [one.to_batch_format(form) for one in blocks]
+        blocks = [BlockAccessor.for_block(BlockAccessor.batch_to_block(one)) for one in batches]
+    store.write(*(one.to_arrow() for one in blocks), codec=codec)
+    assert list(dynamo_ray.codec(codec).decode(store.stored()["1"])["x"]) == cells[1]
+    assert listed(store.read(codec=codec)["x"].to_pylist()) == cells
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+@pytest.mark.parametrize(
+    "old, new, kind",
+    [
+        (np.float32(0.7), 0.7 / 3, "double"),
+        ([np.float32(0.7)], [0.7 / 3], "list<item: double>"),
+        (np.int8(1), 300, "int64"),
+        (1, 0.5, "double"),
+        ({"day": DAY}, {"day": None, "n": 1}, "struct<day: date32[day], n: int64>"),
+    ],
+)
+def test_update_widens_its_column_in_all_blocks(
+    store: Store, codec: str, old: Any, new: Any, kind: str
+) -> None:
+    store.write({"id": range(12), "x": [old] * 12}, codec=codec)
+    store.put({"0": dynamo_ray.codec(codec).encode({"id": 0, "x": new, "more": 1})})
+    found = store.read(codec=codec)["x"]
+    assert (str(found.type), found[0].as_py()) == (kind, new)
+
+
+def test_dates_that_ray_has_damaged_are_refused(store: Store) -> None:
+    days = BlockAccessor.for_block(pa.table({"id": [1], "x": [[DAY, DAY]]})).to_batch_format(
+        "numpy"
+    )
+    with pytest.raises(BatchError, match="batch_format"):
+        store.write(BlockAccessor.batch_to_block(days))
+
+
+def test_loaded_rows_have_structs_and_rare_fields_in_all_blocks(store: Store) -> None:
+    rows: list[Any] = [{"id": n, "size": {"width": n}, "parts": []} for n in range(12)]
+    rows[0] |= {"size": {"width": 0.1, "unit": "cm"}, "parts": [{"n": 1}], "share": 1 / 3}
+    store.put({str(row["id"]): json.dumps(row).encode() for row in rows})
+    assert_same(store.read(), pa.Table.from_pylist(rows))
+    assert store.read(schema=pa.schema({"share": pa.float32()}))["share"].type == pa.float32()
+
+
+def test_column_added_during_a_read_is_not_dropped_silently() -> None:
+    rows = TableBuilder(("id",), (b"",), True, {}, {}, None, columns={"id": ["int64"]})
+    with pytest.raises(WrongTypeError, match="call read_dataset again"):
+        pickle.loads(pickle.dumps(rows)).table([b"1"], [{"id": 1, "new": True}])
+
+
+def test_table_has_only_its_own_rows(store: Store) -> None:
+    store.write({"id": ["1"]})
+    store.write({"id": ["7"], "n": [1]}, prefix=f"{store.prefix}order:", codec="objects")
+    store.write({"id": ["8"]}, prefix=(carts := f"{store.prefix}cart:"))
+    store.put({"cart:9": b'{"id": "cart:9"}'})  # as an earlier release could write it
+    assert store.read().to_pydict() == {"id": ["1", "cart:9"]}
+    assert store.read(prefix=carts).to_pydict() == {"id": ["8"]}
+
+
+def test_table_never_overwrites_a_row_of_another(store: Store) -> None:
+    store.write({"id": [11, 2]})
+    with pytest.raises(BadRequestError, match="covers rows of the table"):
+        store.write({"id": [1]}, prefix=f"{store.prefix}1")
+    store.write({"id": [1]}, prefix=f"{store.prefix}2")
+    with pytest.raises(BatchError, match=r"1 of 2 keys.*belongs to the table"):
+        store.write({"id": [21, 2]})
+    assert store.stored() == {"11": b'{"id": 11}', "2": b'{"id": 2}', "21": b'{"id": 1}'}
+    store.client.delete(f"{store.prefix}21")
+    store.write({"id": [21]})

@@ -1,0 +1,160 @@
+"""Hands a table's row to the class that is its codec, which converts and validates it.
+
+A table has no sets, enums or instances, and Ray chooses between lists and arrays. So a cell first
+gets the form that its field names. Any other cell reaches the class as it is.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import PurePath
+from typing import Any
+
+from dynamo_ray.codecs import arrays, converters, records
+from dynamo_ray.codecs.converters import Converter, MismatchError, construct
+
+
+def from_cell(field: Converter, cell: Any, in_pydantic: bool = False) -> Any:
+    """Return a row or cell in the form of `field`. Within pydantic, only arrays need our help."""
+    if cell is None or type(field) is Converter:
+        return cell
+    if isinstance(field, converters.OneOf):
+        return _member(field, cell, in_pydantic)
+    if isinstance(field, converters.Leaf) and _is_array(field.kind):
+        is_sequence = isinstance(cell, list | field.kind)
+        return construct(_array, cell, getattr(field, "scalar", None)) if is_sequence else cell
+    if _is_array(type(cell)):
+        cell = listed(cell)
+    match field, cell:
+        case records.Model(kind=kind, fields=fields), _ if kind.__pydantic_root_model__:
+            root = from_cell(fields["root"], cell, True)
+            return root if in_pydantic else construct(kind.model_validate, root)
+        case records.Instance() as record, dict():
+            return _instance(record, cell, in_pydantic)
+        case records.Record(fields=fields), dict():
+            return {n: _part(fields.get(n), n, one, in_pydantic) for n, one in cell.items()}
+        case converters.Dictionary(key=key, item=item), dict():
+            return {
+                from_cell(key, name, in_pydantic): _part(item, name, one, in_pydantic)
+                for name, one in cell.items()
+            }
+        case converters.Collection(kinds=kinds, item=item), _ if type(cell) in (list, *kinds):
+            if type(item) is converters.Leaf and {item.kind}.issuperset(map(type, cell)):
+                items = list(cell)
+            else:
+                items = [_part(item, n, one, in_pydantic) for n, one in enumerate(cell)]
+            return construct(type(cell) if in_pydantic or type(cell) in kinds else kinds[0], items)
+        case converters.FixedTuple(items=parts), list() | tuple() if len(cell) == len(parts):
+            return tuple(_part(one, n, cell[n], in_pydantic) for n, one in enumerate(parts))
+    return cell if in_pydantic else _scalar(field, cell)
+
+
+def listed(cell: Any) -> Any:
+    """Return `cell` with a list in place of each numpy array."""
+    if _is_array(type(cell)):
+        if cell.dtype.str.endswith("[ns]"):  # `tolist` would turn these times into integers
+            coarse = cell.astype(f"{cell.dtype.kind}8[us]")
+            return list(cell) if (coarse < cell).any() else coarse.tolist()
+        return listed(cell.tolist()) if cell.dtype.kind == "O" else cell.tolist()
+    if type(cell) is dict:
+        return {name: listed(one) for name, one in cell.items()}
+    return [*map(listed, cell)] if type(cell) is list else cell
+
+
+def _part(field: Converter | None, name: Any, cell: Any, in_pydantic: bool) -> Any:
+    try:
+        return cell if field is None else from_cell(field, cell, in_pydantic)
+    except MismatchError as error:
+        error.path = f".{name}{error.path}"
+        raise
+
+
+def _instance(record: records.Instance, row: dict[str, Any], in_pydantic: bool) -> Any:
+    names, is_pydantic = records.field_names(record), records.is_pydantic(record.kind)
+    cells = {
+        name: _part(record.fields.get(names.get(name) or ""), name, one, in_pydantic or is_pydantic)
+        for name, one in row.items()
+    }
+    unknown = [name for name in row if name not in names]
+    if isinstance(record, records.Dataclass) and record.keeps_extra:
+        cells[records.EXTRA_FIELDS] = {name: cells.pop(name) for name in unknown}
+    elif unknown and not _takes_other_columns(record):
+        for name in unknown:
+            if cells.pop(name) is not None:  # Arrow gives each row the fields of all the others
+                raise MismatchError(
+                    f"has the column {name!r:.60}, which {record.kind.__name__} lacks; add that"
+                    " field, or drop the column" + ', or set extra="ignore"' * is_pydantic
+                )
+    if in_pydantic:
+        return cells
+    if not isinstance(record, records.Dataclass):
+        return construct(record.kind.model_validate, cells, by_name=True)
+    later = {name: cells.pop(name) for name in record.fields.keys() - record.parameters & {*cells}}
+    made = record.create(cells, by_alias=True)
+    for name, one in later.items():
+        object.__setattr__(made, name, one)
+    return made
+
+
+def _takes_other_columns(record: records.Instance) -> bool:
+    """Return whether a class has a setting or code of its own for columns that are no fields."""
+    if (config := records.pydantic_config(record.kind)) is None:
+        return False
+    if config.get("extra") == "allow":
+        return isinstance(record, records.Model)  # those of a dataclass are not stored
+    validators = record.kind.__pydantic_decorators__.model_validators.values()
+    return bool(
+        config.get("extra")
+        or getattr(record.kind, "__pydantic_custom_init__", False)
+        or any(one.info.mode != "after" for one in validators)
+    )
+
+
+def _member(union: converters.OneOf, cell: Any, in_pydantic: bool) -> Any:
+    if type(cell) is float:
+        if any(type(one) is Converter or one == converters.Leaf(float) for one in union.members):
+            return cell
+        if cell != cell and union.is_optional:  # numpy's way to hold a gap among integers
+            return None
+    if len(union.members) == 1:
+        return from_cell(union.members[0], cell, in_pydantic)
+    errors = []
+    for member in union.members:
+        try:
+            made = from_cell(member, cell, in_pydantic)
+            if not in_pydantic:
+                member.convert(made, True)
+            if made is not cell or not in_pydantic:
+                return made
+        except MismatchError as error:
+            errors.append(f"{error!s:.200}")
+    if errors and isinstance(cell, dict | list):
+        raise MismatchError(f"fits no type of its union ({'; '.join(errors)})")
+    return cell
+
+
+def _scalar(field: Converter, cell: Any) -> Any:
+    if isinstance(field, converters.Leaf):
+        if field.kind is int and type(cell) is float and cell.is_integer():
+            return int(cell)  # beside a gap, pandas holds 3 as 3.0
+        if type(cell) is str and issubclass(field.kind, PurePath):
+            return field.kind(cell)
+    with suppress(MismatchError):  # the class may convert it
+        return field.convert(cell, False)
+    return cell
+
+
+def _is_array(kind: type) -> bool:
+    return kind.__name__ == "ndarray" and arrays.is_numpy(kind)
+
+
+def _array(cell: Any, scalar: type | None) -> Any:
+    import numpy as np
+    import pyarrow as pa
+
+    found = np.asarray(cell)
+    if scalar is None or issubclass(found.dtype.type, scalar) or found.dtype.kind not in "iuf":
+        return found
+    # Unlike numpy, Arrow refuses to cut off a fraction or to wrap an integer around.
+    flat = pa.array(found.ravel()).cast(pa.from_numpy_dtype(scalar))
+    return flat.to_numpy(zero_copy_only=False, writable=True).reshape(found.shape)
