@@ -128,9 +128,7 @@ async def _tables(
                     for key, state in zip(rows.keys, rows.states, strict=True):
                         if not (siblings := shown_at(state, now_ms)):
                             continue
-                        if read.rows and not read.rows.owns(
-                            key, partial(_value, read, key, siblings[:1])
-                        ):
+                        if not _is_own(read, key, siblings):
                             continue
                         shared = sum(SHARED.matches(one.value) for one in siblings)
                         for value in values_of(read, key, siblings, shared):
@@ -143,6 +141,12 @@ async def _tables(
                         keys, values, size, has_shared = [], [], 0, False
             if keys:
                 yield table_of(read, keys, values, has_shared)
+
+
+def _is_own(read: ReadSpec, key: bytes, siblings: Sequence[Sibling]) -> bool:
+    # What may be another table's value is never unpickled, so only its key decides.
+    decoded = dict if read.codec == "cloudpickle" else partial(_value, read, key, siblings[:1])
+    return read.rows is None or read.rows.owns(key, decoded)
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:

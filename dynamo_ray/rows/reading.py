@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from decimal import Decimal
-from pickle import UnpicklingError
 from typing import Any
 
 import pyarrow as pa
@@ -82,7 +81,7 @@ class TableBuilder:
             return True
         tables = [one for one in self.prefixes + self.others if key[:-1].startswith(one)]
         # Another table may have any codec and any columns.
-        with suppress(DynamoError, ValueError, TypeError, UnpicklingError):
+        with suppress(DynamoError, ValueError, TypeError):
             row = self.to_dict(decoded()) if self.to_dict else decoded()
             if (prefix := key.removesuffix(RowEncoder("").key(row, self.key))) in tables:
                 return prefix in self.prefixes

@@ -474,6 +474,12 @@ def test_table_has_only_its_own_rows(store: Store) -> None:
     assert store.read(prefix=carts).to_pydict() == {"id": ["8"]}
 
 
+def test_rows_of_another_table_are_not_unpickled(store: Store) -> None:
+    store.write({"id": [1]}, codec="cloudpickle")
+    store.write({"id": [7]}, prefix=f"{store.prefix}order:")
+    assert store.read(codec="cloudpickle").to_pydict() == {"id": [1]}
+
+
 def test_table_never_overwrites_a_row_of_another(store: Store) -> None:
     store.write({"id": [11, 2]})
     with pytest.raises(BadRequestError, match="covers rows of the table"):
