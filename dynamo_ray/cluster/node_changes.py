@@ -239,6 +239,13 @@ def replace(
     actors.fleet.end(name, old)  # actors/homing.py may have restarted it while it was in the ring
     _adjust_pool(name)
 
+    if forced and (needed := _absent_sources(name, member)):
+        warn(
+            f"{member.name} cannot finish copying while other owners are down"
+            f" ({', '.join(needed)}); restart or replace those too, and it goes on by itself"
+        )
+        return member.name
+
     def remaining() -> str:
         count = doubted(name, member.name)
         moved(Transfers(count, 0, 0, {}))
@@ -260,6 +267,16 @@ def replace(
     elif crowded:
         settle(name, max(0.0, timeout_s - (time.monotonic() - began)), moved, forced)
     return member.name
+
+
+def _absent_sources(name: str, new: Member) -> list[str]:
+    """Return the nodes that are down, and without which `new` cannot rebuild some partition."""
+    placement, _, described = observe(name)
+    ring, w = placement.ring, placement.config.settings.w
+    serving = {one for one, status in described.items() if status["state"] != "down"}
+    down = {one.node: one.name for one in ring.members if one.name not in {*serving, new.name}}
+    groups = (down.keys() & ring.owners(one) for one in placement.owned(new.node))
+    return sorted({down[node] for group in groups if len(group) >= w - 1 for node in group})
 
 
 def doubted(name: str, node: str) -> int:
