@@ -38,8 +38,9 @@ T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
-HOLDER = re.compile(rb"[^\s:]{0,255}:[0-9]{1,10}:([0-9a-f]{8}){1,2}")
-"""The value of a lock in every release: host, process id and random digits."""
+HOLDER = re.compile(rb"[^\s:]{0,255}:([1-9][0-9]{0,6}):(?!20[0-9]{6}$)([0-9a-f]{8}){1,2}")
+"""The value of a lock in every release: host, process id and random digits, which are no date."""
+MAX_PID = 2**22
 
 
 def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
@@ -48,7 +49,8 @@ def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
         return False
     kind = kind_of(key)
     is_turn = (kind is KeyKind.TURN or kind is KeyKind.HEARTBEAT) and is_value_of(kind, value)
-    return is_turn or HOLDER.fullmatch(value) is not None
+    holder = HOLDER.fullmatch(value)
+    return is_turn or (holder is not None and int(holder[1]) <= MAX_PID)
 
 
 class Values:

@@ -28,6 +28,7 @@ from dynamo_ray.errors import BackupRefusedError, BadRequestError
 
 # A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
 SHORTENED = 0.9
+NAMED_LOCKS = 5
 
 
 async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
@@ -160,6 +161,8 @@ class ExactRestorer:
                 del held[row]
                 self._done.keys += 1
                 self._done.locks += 1
+                if len(self._done.lock_keys) < NAMED_LOCKS:
+                    self._done.lock_keys.append(row.key.decode(errors="backslashreplace"))
         wanted = [row for row, found in held.items() if self._may_write(row, found)]
         # This kind of write comes first even in an overwrite. It takes a key far beyond the version
         # in the backup, which clients may know from another cluster.
@@ -177,6 +180,7 @@ class ExactRestorer:
         for row, found in held.items():
             outcome = self._outcome(row, found, row.key in written)
             self._done.counts.add(outcome)
+            self._done.expired += found.value is None and self._has_expired(row)
             if outcome is Outcome.RESTORED and not self._overwrite:
                 self._done.revived += found.value is None
                 self._done.replaced += found.value not in (None, row.value)

@@ -104,6 +104,10 @@ class ExactRestoreResult:
     counts: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
     locks: int = field(default=0, compare=False)
     """Keys left alone, and not in `counts`, because the backup or the cluster has a lock there."""
+    lock_keys: list[str] = field(default_factory=list, compare=False)
+    """The first few of those keys."""
+    expired: int = field(default=0, compare=False)
+    """Keys that are absent, and not restored because their lifetime in the backup has ended."""
     revived: int = field(default=0, compare=False)
     """Keys that a merge restored although they may have been deleted since the backup."""
     replaced: int = field(default=0, compare=False)
@@ -161,6 +165,12 @@ class RestoreResult:
             exact.replaced
             and f"the restore replaces the value of {_keys(exact.replaced, 'exact key')} whose"
             " version number is higher in the backup; write again what must be kept",
+            exact.locks
+            and f"the restore leaves out {_keys(exact.locks, 'exact key')} with a lock's value,"
+            f" such as {', '.join(map(repr, exact.lock_keys))}; write again any that is no lock",
+            exact.expired
+            and f"the restore leaves out {_keys(exact.expired, 'exact key')} whose lifetime has"
+            " ended since the backup; if they were renewed, use a later backup",
             self.not_raised
             and f"fencing numbers may repeat, because {', '.join(self.not_raised)} did not raise"
             " them; if you use locks, restore again once all nodes are healthy and upgraded",

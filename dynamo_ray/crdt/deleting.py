@@ -34,6 +34,7 @@ from dynamo_ray.errors import (
 )
 
 TRIES = 12
+RESERVED_S = 20.0  # or an interrupted call would make the deleted key exist for ever
 NO_RECORD = (
     "the shared value {key!r} is deleted without a record of its items ({error}); if another"
     " program is changing it, they may come back, so delete it again then"
@@ -104,7 +105,7 @@ class Deletion:
     async def _reserve(self) -> None:
         with self._budget.step() as left_s:
             written = await self._client.put(
-                self._key, header(self._kind), CONCURRENT, ttl_s=None, timeout_s=left_s
+                self._key, header(self._kind), CONCURRENT, ttl_s=RESERVED_S, timeout_s=left_s
             )
         if (dot := reserved_dot(version.decode(written.context[CLOCK_AT:]).clock)) is None:
             raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")

@@ -27,6 +27,7 @@ class Watch(NamedTuple):
     """None if the client has tried to watch several keys."""
     revision: int | None = None
     """None if WATCH has failed. The client may not have noticed, so EXEC must fail too."""
+    began_s: float = 0.0
 
 
 class Transaction:

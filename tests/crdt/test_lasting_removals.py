@@ -189,3 +189,21 @@ async def test_suspended_client_reads_again_or_warns_if_it_has_already_written(c
     assert await items.read() == {"bob"}
     with pytest.warns(RuntimeWarning, match="removed items may be back"):
         await writer()
+
+
+@on_cluster()
+async def test_interrupted_removal_from_a_deleted_set_leaves_no_lasting_key(cluster, client):
+    await client.shared_set("k").add("x")
+    await client.shared_set("k").delete_key()
+    other = await cluster.connect()
+    put = other.put
+
+    async def put_and_end(*args, **options):
+        await put(*args, **options)
+        raise InterruptedError
+
+    other.put = put_and_end
+    with pytest.raises(InterruptedError):
+        await other.shared_set("k").discard("x")
+    await asyncio.sleep(30)
+    assert not (await client.get("k")).found

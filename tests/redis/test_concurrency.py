@@ -199,3 +199,15 @@ def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
             assert await redis("MGET", *values) == list(values.values())
 
     run(scenario())
+
+
+def test_exec_aborts_if_an_absent_key_was_watched_for_longer_than_tombstones_last(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            absent, present = await cluster.redis(), await cluster.redis()
+            await absent.pipeline("WATCH a", "MULTI", "SET a mine")
+            await present.pipeline("SET p 0", "WATCH p", "MULTI", "SET p mine")
+            await asyncio.sleep(46)
+            assert await absent("EXEC") is None and await present("EXEC")
+
+    run(scenario())

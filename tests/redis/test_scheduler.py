@@ -18,6 +18,7 @@ from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.jobs import Job, Step
 from dynamo_ray.redis.logic.scheduler import Scheduler
 from dynamo_ray.redis.replies import NULL_ARRAY
+from dynamo_ray.redis.session import Watch
 
 WALL_MS, TIMEOUT_S = 1_800_000_000_000, 4.0
 
@@ -168,7 +169,7 @@ def test_watch_sees_the_change_of_an_earlier_command_in_the_same_batch():
     driver = Driver()
     driver.add("APPEND a x")
     guarded = driver.add("SET a mine")
-    guard = partial(_run_if_unchanged, 8, guarded.steps, new_budget())
+    guard = partial(_run_if_unchanged, Watch(b"a", 8, float("inf")), guarded.steps, new_budget())
     guarded.steps = [guarded.steps[0]._replace(function=guard)]
     driver.answer(*driver.asks(), (Outcome.DONE, 8, b"v"))
     assert operations(*driver.asks())[0][1] == b"vx" and guarded.replies == [NULL_ARRAY]

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.admin import backup
+from dynamo_ray.admin.exact import is_lock
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.core.exact.version_floors import VERSIONS_PER_MS, jumped, restored_floor
 from dynamo_ray.sim.plan import Plan
@@ -79,7 +80,8 @@ def test_restores_raise_fencing_numbers_and_leave_locks_alone(tmp_path, overwrit
             new.use("released")
             locks = [new.take("held"), new.take("was data")]
             done = new.restore(saved, overwrite=overwrite)
-            assert (done.exact.locks, done.exact.written, done.advice()) == (3, 0, "")
+            assert (done.exact.locks, done.exact.written) == (3, 0)
+            assert "'was data'" in done.advice() and "Also" not in done.advice()
             for lock in locks:
                 new.release(lock)
             if seed == 3:
@@ -159,3 +161,16 @@ def test_merging_restore_warns_of_revived_and_replaced_keys(tmp_path):
     with site(2) as new:
         new.call(new.exact.add("k"))
         assert "replaces the value of 1 exact key " in new.restore(saved).advice()
+
+
+@pytest.mark.parametrize("value", [b"user:42:20260131", b"alice:1767225600:9f86d081884c7d65"])
+def test_usual_session_values_are_no_locks(value):
+    assert is_lock(b"k", b"host:42:9f86d081884c7d65", 1) and not is_lock(b"k", value, 1)
+
+
+def test_restore_says_which_keys_have_expired_since_the_backup(tmp_path):
+    with site(1) as one:
+        one.call(one.exact.put("session", b"v", ttl_s=2))
+        saved = one.back_up(tmp_path)
+        one.wait(4)
+        assert "1 exact key whose lifetime has ended" in one.restore(saved).advice()

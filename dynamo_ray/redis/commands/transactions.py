@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.plans import Plan, join_all
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError, Refusal
@@ -16,6 +17,8 @@ from dynamo_ray.redis.logic.jobs import Step, Words, run_steps
 from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply
 from dynamo_ray.redis.session import Session, Transaction, Watch
 
+# After a minute, nothing may show that an absent key was created and deleted meanwhile.
+ABSENT_WATCH_S = 45.0
 ONE_KEY = (
     "a transaction with WATCH may use only the one watched key, because keys cannot change"
     " together; keep the data in one value"
@@ -52,10 +55,10 @@ async def watch(session: Session, words: Words) -> Reply:
             return OK
         raise CommandError(f"ERR {ONE_KEY}")
     if before.revision is None:
-        session.watch = before
+        session.watch, began_s = before, runtime.monotonic()
         step = Step(key, lambda cell, _: cell.revision, (), False)
         (revision,) = await session.server.store.results([step])
-        session.watch = Watch(key, revision)
+        session.watch = Watch(key, revision, began_s)
     return OK
 
 
@@ -83,15 +86,16 @@ def exec_(session: Session, words: Words) -> Plan:
     assert watched.key is not None and watched.revision is not None
     if any(step.key != watched.key for step in steps):
         raise CommandError(f"EXECABORT {ONE_KEY}")
-    guarded = partial(_run_if_unchanged, watched.revision, steps, budget)
+    guarded = partial(_run_if_unchanged, watched, steps, budget)
     step = Step(watched.key, guarded, (), any(step.writes for step in steps))
     return Plan([step], partial(_join_guarded, budget, plans))
 
 
 def _run_if_unchanged(
-    revision: int, steps: Sequence[Step], budget: Budget, cell: Cell, words: Words
+    watched: Watch, steps: Sequence[Step], budget: Budget, cell: Cell, words: Words
 ) -> Reply:
-    if cell.revision != revision:
+    is_late = runtime.monotonic() - watched.began_s > ABSENT_WATCH_S
+    if cell.revision != watched.revision or (is_late and cell.value is None):
         return NULL_ARRAY
     held_bytes = budget.held_bytes
     replies = run_steps(cell, steps, budget)
