@@ -43,10 +43,13 @@ def pydantic_config(kind: Any) -> Any:
     return getattr(kind, "model_config", getattr(kind, "__pydantic_config__", {}))
 
 
-def field_names(record: Converter | None) -> dict[str, str | None]:
+def field_names(record: Converter | None, by_name: bool = True) -> dict[str, str | None]:
     """Map each column that a class reads to its field, or to None if a field is a part of it."""
     names: dict[str, str | None] = {name: name for name in getattr(record, "fields", ())}
-    for name, field in getattr(getattr(record, "kind", None), "__pydantic_fields__", {}).items():
+    fields = getattr(getattr(record, "kind", None), "__pydantic_fields__", {})
+    if not by_name:
+        names = {n: n for n, one in fields.items() if not (one.validation_alias or one.alias)}
+    for name, field in fields.items():
         if alias := field.validation_alias or field.alias:
             for choice in getattr(alias, "choices", [alias]):
                 column, *within = getattr(choice, "path", [choice])
@@ -106,13 +109,13 @@ class Dataclass(Instance):
     def keeps_extra(self) -> bool:
         return EXTRA_FIELDS in self.parameters and EXTRA_FIELDS not in self.fields
 
-    def create(self, fields: dict[str, Any], by_alias: bool = False) -> Any:
+    def create(self, fields: dict[str, Any], by_alias: bool = False, by_name: bool = True) -> Any:
         """Call the class with `fields`, whose names may be pydantic's aliases if `by_alias`."""
         if not is_pydantic(self.kind):
             return construct(self.kind, **fields)
         # This is the class's `__init__`, which itself would accept only the aliases.
         validate, made = self.kind.__pydantic_validator__.validate_python, object.__new__(self.kind)
-        construct(validate, fields, self_instance=made, by_name=True, by_alias=by_alias)
+        construct(validate, fields, self_instance=made, by_name=by_name, by_alias=by_alias)
         return made
 
     def convert(self, value: Any, storing: bool) -> Any:

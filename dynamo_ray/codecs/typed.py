@@ -45,10 +45,20 @@ class TypedCodec:
         try:
             data = objects.encode(self.converter.convert(value, True))
             if self.reads_back:
-                _check_same(value, self.decode(data), "value")
+                _check_same(value, self._read_back(data), "value")
         except MismatchError as error:
             raise WrongTypeError(str(error)) from error
         return data
+
+    def _read_back(self, data: bytes) -> Any:
+        try:
+            return self.decode(data)
+        except MismatchError as error:
+            raise WrongTypeError(
+                f"{self.name} does not accept its own fields when they are read back; its"
+                " validators and __post_init__ must accept what they produce, and any field that"
+                f" was set later ({error})"
+            ) from error
 
     def decode(self, data: bytes) -> Any:
         return self.converter.convert(objects.decode(data, self.has_models), False)

@@ -6,7 +6,9 @@ gets the form that its field names. Any other cell reaches the class as it is.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import PurePath
 from typing import Any
 
@@ -27,8 +29,12 @@ def from_cell(field: Converter, cell: Any, in_pydantic: bool = False) -> Any:
         cell = listed(cell)
     match field, cell:
         case records.Model(kind=kind, fields=fields), _ if kind.__pydantic_root_model__:
-            root = from_cell(fields["root"], cell, True)
-            return root if in_pydantic else construct(kind.model_validate, root)
+            root = partial(from_cell, fields["root"], cell)
+            return (
+                root(True)
+                if in_pydantic
+                else _validated(partial(construct, kind.model_validate), root)
+            )
         case records.Instance() as record, dict():
             return _instance(record, cell, in_pydantic)
         case records.Record(fields=fields), dict():
@@ -37,6 +43,8 @@ def from_cell(field: Converter, cell: Any, in_pydantic: bool = False) -> Any:
             return {
                 from_cell(key, name, in_pydantic): _part(item, name, one, in_pydantic)
                 for name, one in cell.items()
+                # Arrow gives each dict the keys of all the others.
+                if one is not None or in_pydantic or _fits(item, None)
             }
         case converters.Collection(kinds=kinds, item=item), _ if type(cell) in (list, *kinds):
             if type(item) is converters.Leaf and {item.kind}.issuperset(map(type, cell)):
@@ -69,10 +77,41 @@ def _part(field: Converter | None, name: Any, cell: Any, in_pydantic: bool) -> A
         raise
 
 
+def _validated(validate: Callable[[Any], Any], cells: Callable[[bool], Any]) -> Any:
+    """Give pydantic the cells as they are, or else in their fields' forms, as strict ones need."""
+    plain = cells(True)
+    try:
+        return validate(plain)
+    except MismatchError:
+        with suppress(MismatchError):
+            return validate(cells(False))
+        raise
+
+
 def _instance(record: records.Instance, row: dict[str, Any], in_pydantic: bool) -> Any:
-    names, is_pydantic = records.field_names(record), records.is_pydantic(record.kind)
+    names, by_name, by_alias = records.field_names(record), True, True
+    # If one field's alias is another's name, pydantic would read that column for both.
+    if is_ambiguous := any(names[name] != name for name in record.fields):
+        aliases = records.field_names(record, by_name=False)
+        by_alias = any(name in aliases and name not in record.fields for name in row)
+        by_name = not by_alias
+        names = aliases if by_alias else {name: name for name in record.fields}
+    cells = partial(_cells, record, row, names)
+    if in_pydantic and not is_ambiguous:
+        return cells(True)
+    create = partial(_create, record, by_name=by_name, by_alias=by_alias)
+    return _validated(create, cells) if records.is_pydantic(record.kind) else create(cells(False))
+
+
+def _cells(
+    record: records.Instance, row: dict[str, Any], names: dict[str, str | None], in_pydantic: bool
+) -> dict[str, Any]:
+    if is_pydantic := records.is_pydantic(record.kind):
+        computed = record.kind.__pydantic_decorators__.computed_fields
+        if left_out := {*computed, *(one.info.alias for one in computed.values())} - names.keys():
+            row = {name: one for name, one in row.items() if name not in left_out}
     cells = {
-        name: _part(record.fields.get(names.get(name) or ""), name, one, in_pydantic or is_pydantic)
+        name: _part(record.fields.get(names.get(name) or ""), name, one, in_pydantic)
         for name, one in row.items()
     }
     unknown = [name for name in row if name not in names]
@@ -85,12 +124,16 @@ def _instance(record: records.Instance, row: dict[str, Any], in_pydantic: bool) 
                     f"has the column {name!r:.60}, which {record.kind.__name__} lacks; add that"
                     " field, or drop the column" + ', or set extra="ignore"' * is_pydantic
                 )
-    if in_pydantic:
-        return cells
+    elif not in_pydantic and (records.pydantic_config(record.kind) or {}).get("extra") == "forbid":
+        return {name: one for name, one in cells.items() if name in names or one is not None}
+    return cells
+
+
+def _create(record: records.Instance, cells: dict[str, Any], **options: bool) -> Any:
     if not isinstance(record, records.Dataclass):
-        return construct(record.kind.model_validate, cells, by_name=True)
+        return construct(record.kind.model_validate, cells, **options)
     later = {name: cells.pop(name) for name in record.fields.keys() - record.parameters & {*cells}}
-    made = record.create(cells, by_alias=True)
+    made = record.create(cells, **options)
     for name, one in later.items():
         object.__setattr__(made, name, one)
     return made
@@ -118,12 +161,23 @@ def _member(union: converters.OneOf, cell: Any, in_pydantic: bool) -> Any:
             return None
     if len(union.members) == 1:
         return from_cell(union.members[0], cell, in_pydantic)
-    errors = []
-    for member in union.members:
+    members, errors = union.members, []
+    if in_pydantic and _has_dict(cell):
+        # One member's form lacks the nulls of the others, so use it only if no other can be meant.
+        fitting = [one for one in members if _fits(one, cell)]
+        if len(fitting) == 1:
+            return from_cell(fitting[0], cell, True)
+        if fitting:
+            return listed(cell)
+    elif isinstance(cell, dict) and all(isinstance(one, records.Instance) for one in members):
+        members = sorted(members, key=partial(_unknown_columns, cell))
+    for member in members:
         try:
             made = from_cell(member, cell, in_pydantic)
             if not in_pydantic:
                 member.convert(made, True)
+            elif _has_dict(cell):
+                return listed(cell)  # a validator of the outer model may make it fit
             if made is not cell or not in_pydantic:
                 return made
         except MismatchError as error:
@@ -131,6 +185,23 @@ def _member(union: converters.OneOf, cell: Any, in_pydantic: bool) -> Any:
     if errors and isinstance(cell, dict | list):
         raise MismatchError(f"fits no type of its union ({'; '.join(errors)})")
     return cell
+
+
+def _fits(field: Converter, cell: Any) -> bool:
+    with suppress(MismatchError):
+        field.convert(from_cell(field, cell), True)
+        return True
+    return False
+
+
+def _has_dict(cell: Any) -> bool:
+    if isinstance(cell, list | tuple) or (_is_array(type(cell)) and cell.dtype.kind == "O"):
+        return any(map(_has_dict, cell))
+    return isinstance(cell, dict)
+
+
+def _unknown_columns(row: dict[str, Any], field: Converter) -> int:
+    return len(row.keys() - records.field_names(field).keys())
 
 
 def _scalar(field: Converter, cell: Any) -> Any:

@@ -45,7 +45,8 @@ def row_converter(given: Any, key: Sequence[str] = ()) -> Callable[[Any], Any] |
     if (converter := _converter(given)) is None:
         return None
     to_dict, fields = partial(converter.convert, storing=True), field_names(converter)
-    if aliases := {fields[name]: name for name in key if fields.get(name) not in (None, name)}:
+    own = getattr(converter, "fields", ())
+    if aliases := {fields[name]: name for name in key if fields.get(name) and name not in own}:
         return lambda value: {aliases.get(name, name): one for name, one in to_dict(value).items()}
     return to_dict
 
