@@ -14,14 +14,21 @@ from .dump_rows import FIELDS, KEYS, VALUES
 
 OLD_HEADER = "key value key_base64 value_base64 sibling siblings wall_ms contents".split()
 OLD_EXACT_HEADER = [*OLD_HEADER[:4], "version", "expiry_ms"]
-HEADER, EXACT_HEADER = [*OLD_HEADER, "expiry_ms", "format"], [*OLD_EXACT_HEADER, "format"]
-BY_WIDTH = {len(one): one for one in (OLD_HEADER, OLD_EXACT_HEADER, HEADER, EXACT_HEADER)}
+# With expiry_ms before contents, cutting off the last columns never leaves the old header.
+HEADER = [*OLD_HEADER[:7], "expiry_ms", "contents", "format"]
+EXACT_HEADER = [*OLD_EXACT_HEADER, "format"]
+CUT_HEADER = HEADER[:8]
+BY_WIDTH = {len(x): x for x in (OLD_HEADER, OLD_EXACT_HEADER, HEADER, HEADER[:9], EXACT_HEADER)}
 FORMAT = "csv2"  # in each row, because in rows of earlier releases every apostrophe is data
 ESCAPED = ("key", "value", "key_base64", "value_base64", "contents", "expiry_ms")
+FILE_NAME = r"([^:]*\.csv(\.\w+)?|\(standard input\)):"  # as `grep -H` puts it before a line
+GREP_PREFIX, TIME = re.compile(rf"(?!'){FILE_NAME}|\d+:", re.IGNORECASE), re.compile(r"\d\d?:\d\d")
 # Matches what a spreadsheet may take for a formula, number, date, time, truth value or error.
+# FILE_NAME is included to tell such a key from the output of grep.
 # Stored dumps depend on it, so a change needs a new FORMAT.
 NOT_TEXT = re.compile(
     r"[-=+@'# \uff1d\uff0b\uff0d\uff20]|[($€£¥₹.,%][-($€£¥₹., ]*\d|\d"
+    rf"|{FILE_NAME}"
     r"|(true|false|wahr|falsch|vrai|faux|verdadero|vero|falso) *$"
     r"|(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)"
     r"(uary|ruary|ch|il|e|y|ust|t|tember|ober|ember)?[-./, ]*\d",
@@ -67,18 +74,25 @@ def _escaped(cell: str | int) -> str:
 
 def dump_row(cells: dict[str, str]) -> dict[str, str]:
     """Return a row of a CSV dump without the apostrophes that `dump` has put before cells."""
+    names = ESCAPED if _is_escaped(cells) else ESCAPED[2:]  # only keys and values are ambiguous
+    return cells | {name: cells[name][1:] for name in names if looks_escaped(cells.get(name, ""))}
+
+
+def looks_escaped(cell: str) -> bool:
+    """Return whether a cell begins with an apostrophe that `dump` may have put there."""
+    return cell[:1] == "'" and bool(NOT_TEXT.match(cell, 1))
+
+
+def _is_escaped(cells: dict[str, str]) -> bool:
     has_lost_format = "format" not in cells and cells.keys() >= {"sibling", "expiry_ms"}
-    is_escaped = cells.get("format") == FORMAT or has_lost_format
-    return (
-        cells
-        | {
-            name: text[1:]
-            for name in (
-                ESCAPED if is_escaped else ESCAPED[2:]
-            )  # only keys and values are ambiguous
-            if (text := cells.get(name, ""))[:1] == "'" and NOT_TEXT.match(text, 1)
-        }
-    )
+    return cells.get("format") == FORMAT or has_lost_format
+
+
+def has_grep_prefix(cells: list[str], has_header: bool) -> bool:
+    """Return whether a dump's row begins with the file name or line number that grep adds."""
+    # Under a header, an old dump may have such a key, and a spreadsheet may have saved a time.
+    may_be_key = has_header and (cells[-1] != FORMAT or TIME.match(cells[0]))
+    return not may_be_key and bool(GREP_PREFIX.match(cells[0]))
 
 
 def field_of(head: str) -> str:
@@ -101,6 +115,11 @@ def header_of(cells: list[str]) -> list[str] | None:
     if header is None or (header[-1] == "format") != (cells[width - 1] == FORMAT):
         return None
     numbers = cells[4 : 7 if "wall_ms" in header else 6]
+    if header is OLD_HEADER and (looks_escaped(cells[7]) or (cells[7].isdigit() and not cells[3])):
+        header = CUT_HEADER  # only a binary value has contents
+    is_time = numbers[-1] == "0" or len(numbers[-1]) >= 10
+    if FORMAT not in cells and not is_time and "key" in map(field_of, cells):
+        return None  # a table's header, with columns such as years
     has_one_key = bool(cells[0]) != bool(cells[2])
     fits = all(map(NUMBER.fullmatch, numbers)) and all(map(BASE64.fullmatch, cells[2:4]))
     return header if has_one_key and fits else None
@@ -114,4 +133,4 @@ def begins_dump(head: bytes) -> bool:
     except csv.Error:
         return False
     is_row = header_of(cells) is not None and (line[0] not in "[{" or line.endswith(FORMAT))
-    return is_row or {*cells[:4]} == KEYS | VALUES
+    return is_row or {*cells[:4]} == KEYS | VALUES or cells[1:4] == HEADER[1:4]

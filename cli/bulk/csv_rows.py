@@ -18,7 +18,16 @@ from typing import NamedTuple
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from ..exits import CommandError, UsageError
-from .csv_dump import FORMAT, dump_row, field_of, header_of, is_header
+from .csv_dump import (
+    FORMAT,
+    dump_row,
+    field_of,
+    has_grep_prefix,
+    header_of,
+    is_header,
+    looks_escaped,
+)
+from .dump_rows import FIELDS, DumpError
 from .inputs import TextSource
 from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
 from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, RowTooLongError, TextReader
@@ -51,6 +60,16 @@ LONE_RETURN = (
     "the row contains a stray carriage return; if the file uses these as line endings, convert "
     "it with: tr '\\r' '\\n' < FILE | dynamo-ray load - …"
 )
+GREPPED = (
+    "begins with a file name or line number, as grep adds them; use `grep -h`, without -n (if the "
+    "key is right, keep the header, and in a csv2 row put an apostrophe before the key)"
+)
+LOST_FORMAT = "cells have the apostrophes of a dump, but its `format` column is missing; keep it"
+APOSTROPHES = (
+    "rows whose key or value keeps a leading apostrophe; if they are cut from a dump that has a "
+    "`format` column, load them again with that column"
+)
+MAYBE_BINARY = "the value is empty, but may have been binary; keep the column value_base64"
 
 
 class Dialect(NamedTuple):
@@ -209,6 +228,8 @@ class CsvSource(TextSource):
             self._text.close()
 
     def _dump_item(self, reader: RowReader, heads: list[str], cells: list[str]) -> BulkInput:
+        if heads[0] == "key" and has_grep_prefix(cells, bool(self.header)):
+            raise DumpError(f"line {reader.last} {GREPPED}")
         # After `cat` and `sort`, a row may stand under the header of another dump.
         is_complete = reader.has_line_end or cells[-1] == FORMAT
         mark = dict(zip(heads, cells, strict=False)).get("format", "")
@@ -232,8 +253,17 @@ class CsvSource(TextSource):
                 return Refusal(where, f"expected {len(heads)} columns, found {len(cells)}")
             cells = [*cells, *[""] * len(heads)][: len(heads)]
         row = dict(zip(heads, cells, strict=True))
-        if self._converter.columns.is_dump or row.get("format") == FORMAT:
-            return self._converter.item(where, dump_row(row))
+        is_dump, is_marked = self._converter.columns.is_dump, row.get("format") == FORMAT
+        if is_dump and is_marked and row.get("value") == "" and "value_base64" not in row:
+            return Refusal(where, MAYBE_BINARY)
+        plain = dump_row(row) if is_dump or is_marked else row
+        if not is_marked and (is_dump or row.keys() <= FIELDS):
+            if any(looks_escaped(row.get(x, "")) and plain[x] == row[x] for x in ("key", "value")):
+                if is_dump and plain != row:  # no earlier release escaped the other cells
+                    raise DumpError(f"{where}: {LOST_FORMAT}")
+                self.notes[APOSTROPHES] += 1
+        if is_dump or is_marked:
+            return self._converter.item(where, plain)
         if "" not in row:
             return self._converter.item(where, row)
         del row[""]
@@ -270,6 +300,12 @@ class CsvSource(TextSource):
             self._converter.columns = self._converter.columns_for({*lost})
             return RowReader(chain(buffered, lines), self._text, dialect, skipped), lost
         self.header = heads
+        if "key_base64" in heads and heads[0].replace(BYTE_ORDER_MARK, "").endswith(":key"):
+            raise DumpError(f"the header {GREPPED}")
+        if "format" in (fields := list(map(field_of, heads))) and columns.are_usual:
+            cells = RowReader(again(reader.last), self._text, dialect).header
+            if ("format", FORMAT) in zip(fields, cells, strict=False):
+                self._converter.begin_dump("version" in fields and "sibling" not in fields)
         try:
             found = columns.resolve(heads)
         except UnknownColumnError as error:

@@ -42,19 +42,27 @@ class DumpItem(Item):
     dump = 0  # differs between dumps that were joined with their headers
 
 
+class PairItem(Item):
+    """A whole row as JSON, which may instead be a dump's row that was cut down to key and value."""
+
+    is_asked_for = False  # whether --key says that the input is a table
+
+
 def origin_of(names: Set[str], exact: bool) -> Origin:
     """Return the origin of a row with these fields. `exact` is whether --exact was given."""
     ordinary = len(names & ORDINARY_FIELDS)
     if names.isdisjoint(VALUES) and ordinary < len(ORDINARY_FIELDS):
         return Origin.EXACT if names - KEYS == EXACT_FIELDS else Origin.TABLE
     has_others = not names <= FIELDS
-    if ordinary >= (2 if has_others else 1):
+    if ordinary >= 2:
         return Origin.ORDINARY
     if names >= EXACT_FIELDS:
         return Origin.DOUBTFUL if has_others and not exact else Origin.EXACT
     if has_others:
         return Origin.TABLE
-    is_doubtful = "expiry_ms" in names or names >= KEYS | VALUES or (exact and "version" in names)
+    is_doubtful = (
+        names & {"expiry_ms", "sibling"} or names >= KEYS | VALUES or (exact and "version" in names)
+    )
     return Origin.DOUBTFUL if is_doubtful else Origin.PAIR
 
 
@@ -74,6 +82,11 @@ def dump_item(where: str, row: dict[str, Any], key: bytes, value: bytes) -> Dump
     item = DumpItem(key, value, bool(sibling), expiry_ms)
     item.sibling, item.siblings = sibling, max(sibling + 1, _number(where, row, "siblings"))
     return item
+
+
+def has_duration(where: str, row: dict[str, Any]) -> bool:
+    """Return whether a row's expiry_ms is too small to be a point in time."""
+    return 0 < _number(where, row, "expiry_ms") < IN_SECONDS.start
 
 
 def _number(where: str, row: dict[str, Any], name: str) -> int:

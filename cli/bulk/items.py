@@ -15,7 +15,7 @@ from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these name
 from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder
 
 from ..exits import UsageError
-from .dump_rows import DumpError, Origin, dump_item, origin_of
+from .dump_rows import DumpError, Origin, PairItem, dump_item, has_duration, origin_of
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
@@ -23,6 +23,7 @@ LONE_SURROGATE = "half a character (an unpaired surrogate), probably from trunca
 NAMELESS = "cells in columns without a name are left out"
 EXPIRED = "left out because they have expired"
 PAIRS = "each whole row is stored as JSON; to store only its `value`, pass --value value"
+NO_EXPIRY = "the input is read as a table, not a dump, so its expiry_ms sets no lifetime"
 ONLY_VALUES = "to load each row's `value`, pass --value value"
 DOUBTFUL = (
     f"this looks like a dump whose fields were changed; {ONLY_VALUES} (and --exact for exact "
@@ -186,7 +187,8 @@ class Converter:
         if not asked.are_usual:
             return asked
         origin = self._origin = origin_of(names, asked.exact)
-        if origin in (Origin.ORDINARY, Origin.EXACT) or (origin is Origin.DOUBTFUL and asked.value):
+        is_meant = origin is Origin.DOUBTFUL and asked.value and not asked.key
+        if origin in (Origin.ORDINARY, Origin.EXACT) or is_meant:
             self._of_dump = asked.of_dump(origin is Origin.EXACT)
         if self._of_dump is not None:
             is_other = origin is Origin.TABLE and "value" in names and not asked.value
@@ -195,6 +197,8 @@ class Converter:
             return self._of_dump
         if origin is Origin.DOUBTFUL and not asked.key:
             raise DumpError(DOUBTFUL)
+        if origin is Origin.DOUBTFUL and asked.value and "expiry_ms" in names:
+            self._notes[NO_EXPIRY] = 0
         if origin is Origin.PAIR and not asked.value:
             self._has_whole_pairs = True
             if not asked.key:
@@ -229,8 +233,15 @@ class Converter:
             if columns.is_dump:  # its keys are as they were meant
                 self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
             self._notes.update(self._encoder.notes)
+        if self._origin is Origin.PAIR and not columns.value:
+            pair = PairItem(self._bounds.prefix + key, value)
+            pair.is_asked_for = bool(self._asked.key)
+            return pair
         if not columns.is_dump:
             return Item(self._bounds.prefix + key, value)
+        if self._origin is Origin.DOUBTFUL and has_duration(where, row):
+            self._notes[NO_EXPIRY] = 0
+            row = row | {"expiry_ms": 0}
         item = dump_item(where, row, self._bounds.prefix + key, value)
         item.origin, item.dump = self._origin, self._dump
         return item

@@ -124,8 +124,10 @@ async def load(
         async with connected(target) as connection:
             name = "" if target.address else connection.client.session.config.name
             clock = _lazy_clock(connection)
+            reader = connection.client.exact if writing.exact else connection.client
+            stored = partial(_stored, reader, quorum.timeout, asyncio.get_running_loop())
             # In a thread, because a pipe may block before its first byte.
-            open_input = partial(_source, path, rows, writing.exact, connection, clock)
+            open_input = partial(_source, path, rows, writing, connection, clock, stored)
             source = await bulk_write.in_daemon_thread(open_input)
             progress = render.Progress("would load" if dry_run else "loading", source.total)
 
@@ -178,7 +180,35 @@ def _lazy_clock(connection: ClusterAccess) -> Clock:
     return lambda: clock()()
 
 
-def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess, clock: Clock) -> Source:
+def _stored(
+    reader: Any, timeout_s: float | None, loop: asyncio.AbstractEventLoop, keys: list[bytes]
+) -> list[tuple[bytes, bytes]]:
+    """Return the keys that exist, each with a value. The call must be in another thread."""
+    reading = reader.get_many(keys, timeout_s=timeout_s)
+    try:
+        found = asyncio.run_coroutine_threadsafe(reading, loop).result()
+    except BatchError as error:
+        raise CommandError(
+            Exit.FAILED,
+            f"cannot check what the rows would replace ({error}); try again, or pass --key key "
+            "to store whole rows, or --value value",
+        ) from error
+    return [
+        (key, value)
+        for key, one in found.items()
+        if one
+        for value in (one.values if hasattr(one, "values") else [one.value])
+    ]
+
+
+def _source(
+    path: Path,
+    rows: Rows,
+    writing: LoadOptions,
+    connection: ClusterAccess,
+    clock: Clock,
+    stored: Callable[[list[bytes]], list[tuple[bytes, bytes]]],
+) -> Source:
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
     from .part_files import open_source
@@ -189,12 +219,12 @@ def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess, cloc
     form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
     keys = tuple(dict.fromkeys(filter(None, map(_column_name, rows.key or ()))))
     columns = Columns(
-        next(iter(keys), None), _column_name(rows.value), exact=exact, more_keys=keys[1:]
+        next(iter(keys), None), _column_name(rows.value), exact=writing.exact, more_keys=keys[1:]
     )
     source = open_source(path, form, columns, bounds)
     if len(keys) > 1:  # of a repeated option, users may expect only the last to count
         source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
-    return WholeDump(source, clock, exact)
+    return WholeDump(source, clock, writing.exact, None if writing.if_absent else stored)
 
 
 def _column_name(name: str | None) -> str | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import json
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
@@ -13,9 +15,10 @@ import msgpack
 from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal, read_chunk
 
 from ..exits import CommandError, Exit
-from .dump_rows import DumpError, DumpItem, Origin
+from .csv_dump import field_of
+from .dump_rows import KEYS, VALUES, DumpError, DumpItem, Origin, PairItem
 from .inputs import Source
-from .items import EXPIRED
+from .items import EXPIRED, ONLY_VALUES
 
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 MIXED = (
@@ -45,11 +48,20 @@ class _Siblings:
 
 
 class WholeDump(Source):
-    """A source that holds back the items of `source` from its first dumped row to its end."""
+    """A source that holds back the items of `source` from its first dumped row to its end.
 
-    def __init__(self, source: Source, clock: Callable[[], int], is_exact: bool = False) -> None:
+    It does so for rows that may be cut from a dump, too. `stored` reads what those would replace.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        clock: Callable[[], int],
+        is_exact: bool = False,
+        stored: Callable[[list[bytes]], Iterable[tuple[bytes, bytes]]] | None = None,
+    ) -> None:
         super().__init__(source.total)
-        self._clock, self._is_exact = clock, is_exact
+        self._clock, self._is_exact, self._stored = clock, is_exact, stored
         self._source, self.notes = source, source.notes
         self._share = 1.0  # of the items read, those that have been passed on
         self._siblings: dict[bytes, _Siblings] = {}
@@ -61,7 +73,7 @@ class WholeDump(Source):
     def __iter__(self) -> Iterator[BulkInput]:
         items = iter(self._source)
         for first in items:
-            if isinstance(first, DumpItem):
+            if isinstance(first, DumpItem | PairItem):
                 for item in self._held_back(chain([first], items)):
                     yield self._placed(item) if isinstance(item, DumpItem) else item
             else:
@@ -77,6 +89,7 @@ class WholeDump(Source):
                     origins.update(one.origin for one in chunk if isinstance(one, DumpItem))
                     if origins >= {Origin.ORDINARY, Origin.EXACT}:
                         raise DumpError(MIXED)
+                    self._check_pairs(chunk)
                     rows = list(map(_as_row, chunk))
                     sizes.append(file.write(msgpack.packb(rows, unicode_errors="surrogatepass")))
                 file.seek(0)
@@ -90,6 +103,15 @@ class WholeDump(Source):
                 f"the dump cannot be kept in a temporary file while it is checked ({error}); set "
                 "TMPDIR to a folder with room for it",
             ) from error
+
+    def _check_pairs(self, chunk: list[BulkInput]) -> None:
+        keys = [one.key for one in chunk if isinstance(one, PairItem) and not one.is_asked_for]
+        for key, value in self._stored(keys) if keys and self._stored else ():
+            if not _is_whole_pair(value):
+                raise DumpError(
+                    f"a whole row would replace the value of {key.decode(errors='replace')!r}; "
+                    f"{ONLY_VALUES}; to store whole rows as JSON, pass --key key"
+                )
 
     def _placed(self, item: DumpItem) -> BulkInput:
         """Make a key's first row replace the stored values, whichever sibling that row is."""
@@ -110,6 +132,15 @@ class WholeDump(Source):
             return Omitted(repr(item.key))
         loaded.hashes.add(code)
         return Item(item.key, item.value, len(loaded.hashes) > 1, item.expiry_ms)
+
+
+def _is_whole_pair(value: bytes) -> bool:
+    """Return whether a stored value is what an earlier load of such a table has left."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(row := json.loads(value), dict):
+            names = set(map(field_of, row))
+            return bool(names & KEYS and names & VALUES)
+    return False
 
 
 def _is_lock(item: Item) -> bool:

@@ -19,6 +19,7 @@ from cli.bulk.part_files import open_source
 from cli.bulk.whole_dump import WholeDump
 from dynamo_ray.client.bulk_write import Item, Refusal
 from dynamo_ray.process.runtime import wall_ms
+from tests.cli.bulk.loading import loaded
 
 STORED = Path(__file__).parents[2] / "stored"
 LATER = 4102444800123
@@ -114,7 +115,7 @@ def test_text_stays_text_in_a_spreadsheet(dumped, load):
     rows = sorted((text, text, LATER) for text in texts.split())
     lines = dumped("csv", rows)
     table = list(csv.reader(line.decode("utf-8-sig") for line in lines))
-    assert all(row[0][0] == row[1][0] == row[8][0] == "'" for row in table[1:])
+    assert all(row[0][0] == row[1][0] == row[7][0] == "'" for row in table[1:])
     table[0] = [name.replace("_", " ").title() for name in table[0]]
     rearranged = [";".join(["note", *reversed(row), "\n"]).encode() for row in table]
     assert load(lines) == load(rearranged, "saved.csv") == rows
@@ -175,3 +176,52 @@ def test_a_dump_that_was_saved_in_another_encoding_stops_the_load(dumped, load):
     lines = dumped("csv", [(b"k", "Käse".encode(), 0)])
     with pytest.raises(DumpError, match="--encoding"):
         load([line.decode("utf-8-sig").encode("cp1252") for line in lines])
+
+
+def cut(lines, *fields):
+    return [b",".join(x.strip().split(b",")[n - 1] for n in fields) + b"\n" for x in lines]
+
+
+def test_a_dump_with_fewer_columns_gives_what_it_shows(dumped, load):
+    lines = dumped("csv", ROWS[:1])
+    for end in (9, 10):
+        some = cut(lines, *range(1, end))
+        assert load(some) == load(some[1:]) == ROWS[:1]
+    assert load(cut(lines, 1, 2, 8, 10), "a.csv") == ROWS[:1]
+    assert load(cut(lines, 1, 2, 10), "a.csv") == [(b"007", b"=2*21", 0)]
+    assert not load(cut(dumped("csv", ROWS[2:]), 1, 2, 10), "a.csv", may_refuse=True)
+    with pytest.raises(DumpError, match="`format` column"):
+        load(cut(lines, 1, 2, 8), "a.csv", value="value")
+
+
+@pytest.mark.parametrize("width", [2, 4, 7])
+def test_apostrophes_that_may_be_data_get_a_warning(dumped, tmp_path, width):
+    (file := tmp_path / "a.csv").write_bytes(b"".join(cut(dumped("csv"), *range(1, width + 1))))
+    found = loaded(file, None, "value")
+    assert "'007" in found.values and "apostrophe" in found.notes
+
+
+@pytest.mark.parametrize("prefix", [b"d.csv:", b"2:", b"a/d.csv.gz:2:"])
+def test_what_grep_puts_before_a_line_stops_the_load(dumped, load, prefix):
+    lines = [prefix + line for line in dumped("csv")]
+    for some in (lines, lines[1:], lines[2:], dumped("csv")[:1] + lines[2:]):
+        with pytest.raises(DumpError, match="grep -h"):
+            load(some)
+    rows = [(prefix + b"k", b"v", 0)]
+    assert load(dumped("csv", rows)[1:]) == rows
+
+
+@pytest.mark.parametrize("key", [None, "key"])
+def test_no_pair_is_written_before_a_dump_stops_the_load(tmp_path, key):
+    (file := tmp_path / "a.json").write_text('{"key": "a", "value": "v"}\n' + json.dumps(ROW))
+    with pytest.raises(DumpError):
+        next(iter(WholeDump(open_source(file, None, Columns(key), SizeLimits()), wall_ms)))
+
+
+@pytest.mark.parametrize("key", [None, "key"])
+def test_tables_that_resemble_dumps_stay_tables(load, key):
+    table = [b"key,value,expiry_ms\na,b,60000\n"]
+    assert load(table, "a.csv", key=key, value="value") == [(b"a", b"b", 0)]
+    tables = [b"key,value,%b\na,b,2\n" % name for name in (b"siblings", b"wall_ms")]
+    for table in (*tables, b"key,name,,,2023,2024\na,b,,,1,2\n"):
+        assert json.loads(load([table], "a.csv", key=key)[0][1])["key"] == "a"

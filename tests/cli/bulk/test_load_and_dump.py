@@ -362,3 +362,17 @@ def test_exact_rows_at_the_end_of_a_long_dump_stop_the_load_before_any_write(
     exact = b'{"key": "joined-0", "value": "5", "version": 1, "expiry_ms": 0}\n'
     done = dr("load", "-", stdin=b"".join(row % n for n in range(5000)) + exact)
     assert done.code == 2 and dr("get", "joined-0").code == 3
+
+
+@pytest.mark.parametrize("kind", [(), ("--exact",)])
+def test_whole_pairs_replace_other_values_only_if_asked(
+    dr: Command, carts: Threaded, tmp_path: Path, kind: tuple[str, ...]
+) -> None:
+    key = f"pair{len(kind)}"
+    (file := tmp_path / "pairs.ndjson").write_text(json.dumps({"key": key, "value": "v"}))
+    for options in ((), (), ("--value", "value")):
+        assert dr("load", str(file), *kind, *options).code == 0
+    done = dr("load", str(file), *kind)
+    assert done.code == 2 and "would replace" in done.err
+    assert dr("get", key, *kind).out == b"v"
+    assert dr("load", str(file), *kind, "--key", "key").code == 0
