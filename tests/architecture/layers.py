@@ -122,7 +122,7 @@ EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
     "pyarrow": {"rows", "storage", "codecs", "cli", "cluster", "actors", "first_seen.datasets"},
     "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"}
-    | {"redis", "crdt", "crdt.encoding", "crdt.payloads"},
+    | {"redis", "crdt", "crdt.encoding", "crdt.payloads", "cli"},
     "langgraph": {"langgraph"},
     "langchain_core": {"langgraph"},
     "hatchling": {"native"},  # only to build a wheel
