@@ -73,7 +73,8 @@ class WholeDump(Source):
     def __iter__(self) -> Iterator[BulkInput]:
         items = iter(self._source)
         for first in items:
-            if isinstance(first, DumpItem | PairItem):
+            is_doubtful = isinstance(first, PairItem) and not first.is_asked_for
+            if isinstance(first, DumpItem) or is_doubtful:
                 for item in self._held_back(chain([first], items)):
                     yield self._placed(item) if isinstance(item, DumpItem) else item
             else:

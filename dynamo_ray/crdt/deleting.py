@@ -21,7 +21,7 @@ from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.expiry import DELETED_MS, absolute_ttl
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic.compaction import compact
-from dynamo_ray.crdt.logic.header import header, is_shared
+from dynamo_ray.crdt.logic.header import header, is_reservation, is_shared
 from dynamo_ray.crdt.logic.names import block_of, reserved_dot
 from dynamo_ray.crdt.logic.value import Kind, Part, Value, having_seen, merge
 from dynamo_ray.errors import (
@@ -121,6 +121,14 @@ class Deletion:
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
         await self._client._write_with_retries(row, found, False, self._budget)
+
+
+def is_deleted(found: Found) -> bool:
+    """Return whether a key has no value, or only reservations beside the record of its delete."""
+    if not found.found:
+        return True
+    values = [one for one in state_of(found).versions if one.kind == version.Kind.VALUE]
+    return {one.expiry_ms for one in values if not is_reservation(one)} == {DELETED_MS}
 
 
 def _is_empty(payload: bytes) -> bool:

@@ -43,7 +43,7 @@ from dynamo_ray.core.versions.version import Kind as VersionKind
 from dynamo_ray.core.versions.version import State, Version
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.crdt.contents import TOO_MANY
-from dynamo_ray.crdt.deleting import Deletion, Writer
+from dynamo_ray.crdt.deleting import Deletion, Writer, is_deleted
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.guard import OpenedKeys
 from dynamo_ray.crdt.logic import policy
@@ -290,7 +290,7 @@ class _Change:
 
     async def _read_and_write(self) -> Collection[Entry]:
         found, self._expiring = await self._get(), None
-        if not found.found and not self._edit.adds:
+        if not self._edit.adds and is_deleted(found):
             if await self._stays_absent(found):
                 return ()
             found = await self._get()

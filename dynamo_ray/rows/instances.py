@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from pathlib import PurePath
 from typing import Any
@@ -15,13 +16,21 @@ from typing import Any
 from dynamo_ray.codecs import arrays, converters, records
 from dynamo_ray.codecs.converters import Converter, MismatchError, construct
 
+# The results of `_fits` within one cell, without which nested unions take exponential time. Each
+# is kept with its part of the cell, so that no id is reused.
+_fitting: ContextVar[dict[tuple[int, int], tuple[Any, bool]]] = ContextVar("fitting")
+
 
 def from_cell(field: Converter, cell: Any, in_pydantic: bool = False) -> Any:
     """Return a row or cell in the form of `field`. Within pydantic, only arrays need our help."""
     if cell is None or type(field) is Converter:
         return cell
     if isinstance(field, converters.OneOf):
-        return _member(field, cell, in_pydantic)
+        token = _fitting.set(_fitting.get({}))
+        try:
+            return _member(field, cell, in_pydantic)
+        finally:
+            _fitting.reset(token)
     if isinstance(field, converters.Leaf) and _is_array(field.kind):
         is_sequence = isinstance(cell, list | field.kind)
         return construct(_array, cell, getattr(field, "scalar", None)) if is_sequence else cell
@@ -169,6 +178,7 @@ def _member(union: converters.OneOf, cell: Any, in_pydantic: bool) -> Any:
             return from_cell(fitting[0], cell, True)
         if fitting:
             return listed(cell)
+        in_pydantic = not any(_fits_in_part(one, cell) for one in members)  # it would drop columns
     elif isinstance(cell, dict) and all(isinstance(one, records.Instance) for one in members):
         members = sorted(members, key=partial(_unknown_columns, cell))
     for member in members:
@@ -188,10 +198,21 @@ def _member(union: converters.OneOf, cell: Any, in_pydantic: bool) -> Any:
 
 
 def _fits(field: Converter, cell: Any) -> bool:
-    with suppress(MismatchError):
-        field.convert(from_cell(field, cell), True)
-        return True
-    return False
+    known, key = _fitting.get({}), (id(field), id(cell))
+    if key not in known:
+        known[key] = cell, False
+        with suppress(MismatchError):
+            field.convert(from_cell(field, cell), True)
+            known[key] = cell, True
+    return known[key][1]
+
+
+def _fits_in_part(field: Converter, cell: Any) -> bool:
+    """Return whether a class takes a cell without the columns that it lacks."""
+    if not isinstance(field, records.Instance) or not isinstance(cell, dict):
+        return False
+    names = records.field_names(field)
+    return _fits(field, {name: one for name, one in cell.items() if name in names})
 
 
 def _has_dict(cell: Any) -> bool:

@@ -207,3 +207,7 @@ async def test_interrupted_removal_from_a_deleted_set_leaves_no_lasting_key(clus
         await other.shared_set("k").discard("x")
     await asyncio.sleep(30)
     assert not (await client.get("k")).found
+    with pytest.raises(InterruptedError):
+        await other.shared_set("k").discard("x")
+    await client.shared_set("k").discard("x")
+    assert not (await client.get("k")).found

@@ -211,11 +211,14 @@ def test_what_grep_puts_before_a_line_stops_the_load(dumped, load, prefix):
     assert load(dumped("csv", rows)[1:]) == rows
 
 
-@pytest.mark.parametrize("key", [None, "key"])
-def test_no_pair_is_written_before_a_dump_stops_the_load(tmp_path, key):
+def test_no_pair_is_written_before_a_dump_stops_the_load_unless_rows_were_asked_for(tmp_path):
+    def first(key):
+        return next(iter(WholeDump(open_source(file, None, Columns(key), SizeLimits()), wall_ms)))
+
     (file := tmp_path / "a.json").write_text('{"key": "a", "value": "v"}\n' + json.dumps(ROW))
     with pytest.raises(DumpError):
-        next(iter(WholeDump(open_source(file, None, Columns(key), SizeLimits()), wall_ms)))
+        first(None)
+    assert first("key").key == b"a"
 
 
 @pytest.mark.parametrize("key", [None, "key"])
