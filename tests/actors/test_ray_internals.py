@@ -85,7 +85,8 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     node, actor = context.get_node_id(), probe.options(name="probe").remote()
     assert ray.get(actor.look.remote(), timeout=120) == 0
     assert "probe" in strictly("actors_on", [node]) and strictly("ray_nodes_of", actor) == {node}
-    assert strictly("draining_nodes") == set() and strictly("temp_dir") == ray_here
+    assert strictly("drain_deadlines") == strictly("shutdowns") == {}
+    assert strictly("temp_dir") == ray_here and strictly("started_ray")
     assert strictly("uses_token") is ray_internals.has(ray_internals.TOKENS)
     assert strictly("other_versions", context.gcs_address) is None
     assert strictly("pids_in_log_names", strictly("connected_worker"))

@@ -161,7 +161,9 @@ def test_node_that_was_left_out_of_a_restore(s: Story) -> None:
 
     async def run_restore():
         nodes = peer_connections(ClusterInternals(config, first.server.view, [s.cluster.secret]))
-        return await _Restorer(nodes, config.settings, Saved(), lambda *_: None, False).run()
+        return await _Restorer(
+            nodes, config.settings, Saved(), lambda *_: None, False, lambda: 0
+        ).run()
 
     full.set_shortage("all memory")
     s.wait(2)

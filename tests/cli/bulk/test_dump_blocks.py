@@ -21,7 +21,7 @@ def test_lines_are_in_order_and_lack_deleted_and_expired_keys(value: bytes) -> N
     deleted, expired = written("a", 1, None, 0), written("a", 1, value, 9)
     states = [deleted, both, written("a", 1, value, 2**60), expired, both, both]
     page = Rows(b"a b c d e f".split(), states)
-    NdJsonSink(file := io.BytesIO(), False).write(_table(page, 100))
+    NdJsonSink(file := io.BytesIO(), False).write(_table(page, 10, 100))
     lines = file.getvalue().decode().splitlines()[1:]
     rows = [f"{row['key']}{row['sibling']}" for row in map(json.loads, lines)]
     assert rows == "b0 b1 c0 e0 e1 f0 f1".split()

@@ -87,6 +87,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     server.node = SimpleNamespace(on_votes_synced=confirmed.append)
     server.save_view = lambda view: asyncio.sleep(0, True)
     server.perform = lambda effects: None
+    server.time = SimpleNamespace()
     return ExactKeyDriver(server, server, registers)
 
 
