@@ -433,9 +433,16 @@ class Replica:
         here = decode(held)
         # A put in `self.puts` was not always overwritten: its copy may have left and come back.
         alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
-        there = {version.dot for version in decode(state).versions}
+        incoming = decode(state)
+        there = {version.dot for version in incoming.versions}
         gone = {one: decode_dot(dot) for one, dot in dots.items() if one not in alive}
-        return {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
+        outdated = {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
+        # If only such puts arrive, and they overwrite a value, hiding them would lose both.
+        arriving = {version.put_id for version in incoming.versions}
+        removed = (one for one in here.versions if one.put_id not in arriving)
+        if arriving - alive <= outdated and any(incoming.clock.covers(one.dot) for one in removed):
+            return set()
+        return outdated
 
     def _store(
         self,
