@@ -126,7 +126,7 @@ class Follower:
         """Return whether autoscaling may have work to do, and so needs the nodes' statuses."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
-        has_work = self.renewed().has_work or bool(_temporary(seen))
+        has_work = self.renewed().has_work or bool(self.journal.spares or _temporary(seen))
         return has_work or is_leaving or any(size.vacancies(seen, self.journal))
 
     def decide(
@@ -203,7 +203,7 @@ class _Round:
         self._end_lost_node()
         self._remove_empty_node()
         self._remove_unstarted_node()
-        self._remove_surplus_spare()
+        self._settle_spares()
         self._publish_ending()
         self._set_weights()
         self._balance()
@@ -237,8 +237,8 @@ class _Round:
         known = {*seen.members, *(one.node for one in starting)}
         emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
         emptying = dict.fromkeys(_temporary(seen), 0.0) | emptying
-        used = {*seen.slots, *(one.target for one in seen.placement.under_way.values())}
-        spares = tuple(one for one in self.journal.spares if one in known and one not in used)
+        # A leader that is cut off may not know a spare that has joined.
+        spares = tuple(one for one in self.journal.spares if one not in removals)
         self._update(starting=tuple(starting), emptying=emptying, spares=spares)
         if (ending := self.journal.ending) and ending.node in removals:
             if ending.name in seen.statuses and ending.name not in names:
@@ -283,8 +283,15 @@ class _Round:
         surplus = size.surplus(self._seen, self.journal)
         return [one for one in surplus if one.node in self.journal.spares]
 
-    def _remove_surplus_spare(self) -> None:
-        for one in self._surplus_spares():
+    def _settle_spares(self) -> None:
+        """Keep or remove the nodes that were started for machines which might have come back."""
+        seen, journal, surplus = self._seen, self.journal, self._surplus_spares()
+        if not journal.ending and all(seen.stays(one.machine) for one in seen.owners):
+            used = {*seen.slots, *(one.target for one in seen.placement.under_way.values())}
+            needless = {one.node: one.weight for one in surplus if one.node in used}
+            spares = tuple(one for one in journal.spares if one not in used)
+            self._update(spares=spares, emptying={**needless, **journal.emptying})
+        for one in surplus:
             never_started = one.node in self._late and one.node not in self._seen.members
             is_empty = one.node in self._seen.members and self._seen.is_empty(one)
             if not self.journal.ending and (never_started or is_empty):

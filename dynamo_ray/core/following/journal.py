@@ -43,7 +43,7 @@ class Journal:
     waiting: tuple[str, ...] = ()
     """A status message for each node change that is in progress or blocked."""
     spares: tuple[NodeId, ...] = ()
-    """The nodes that were added for vacancies, until they get partitions."""
+    """The nodes that were added for vacancies, until they have partitions and no owner is away."""
     added_at: float = 0.0
     """The Unix time at which a machine last got a node, or 0 if one has left since."""
 

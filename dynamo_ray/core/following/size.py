@@ -1,7 +1,7 @@
 """Chooses the machines that get new nodes, and keeps a cluster within its limit of machines.
 
-A *spare* is a node that was started for a vacancy and has no partition yet. It is removed again
-if the machine that it should replace comes back in time.
+A *spare* is a node that was started for a vacancy. It is removed again if the machine that it
+should replace comes back in time.
 """
 
 from __future__ import annotations
@@ -66,10 +66,11 @@ def _within_limit(
     starting = [one for one in journal.starting if seen.stays(one.machine)]
     members = seen.members.values()
     failed = [one for one in journal.starting if one.node in late]
-    failed += [one for one in members if one.node in journal.spares and not seen.is_up(one)]
+    spares = (one for one in members if one.node in journal.spares and not seen.slots[one.node])
+    failed += [one for one in spares if not seen.is_up(one)]
     if len(failed) >= MAX_FAILED:
         return
-    counted = [one for one in members if one.node not in journal.spares or seen.is_up(one)]
+    counted = [one for one in members if one not in failed]
     counted += [one for one in starting if one.node not in late]
     zones = Counter(
         {one.machine: one.zone for one in counted if one.machine not in leaving}.values()

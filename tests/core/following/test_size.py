@@ -102,7 +102,35 @@ def test_drain_that_is_cut_short_ends_with_the_same_number_of_machines(comes_bac
     assert ("m3" in model.used) == comes_back
     model.moves = True
     model.run(100)
-    assert model.used == "m1 m2 m4" and not model.follower.journal.has_work
+    assert model.used == f"m1 m2 m{4 - comes_back}" and not model.follower.journal.has_work
+
+
+def test_spare_that_took_partitions_of_a_drain_is_emptied_if_the_lost_machine_returns():
+    model = keeping(4)
+    model.add("m5")
+    model.add("m6")
+    model.draining = {"m2"}
+    model.shut_down("m3")
+    model.run(ROUND_S)
+    model.add("m3")
+    model.run(200)
+    assert len(model.used.split()) == 4 and not model.follower.journal.has_work
+
+
+def test_leader_with_an_old_view_forgets_no_spare():
+    model = keeping()
+    old = model.placement
+    model.add("m4")
+    model.shut_down("m3")
+    model.run(ROUND_S)
+    model.add("m3")
+    model.reports["n4"] = {"hints": {"n3": 1}}
+    model.run(ROUND_S)
+    current, model.placement = model.placement, old
+    model.decide()
+    model.placement, model.reports = current, {}
+    model.run(100)
+    assert model.used == "m1 m2 m3"
 
 
 def test_spare_is_taken_from_the_lost_zone_and_preferably_from_the_same_worker_group():
