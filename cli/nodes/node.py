@@ -123,7 +123,7 @@ def replace(
         node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
     for note in notes:
         render.log(note, "yellow")
-    message = f"{name} has all that {old} owned"
+    message = f"{name} has replaced {old}" if notes else f"{name} has all that {old} owned"
     report(as_json, "node_replace/1", plan, message, name=cluster.name, node=name)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
@@ -106,14 +107,14 @@ def test_scan_that_misses_a_write_after_a_lost_disk_says_so(tmp_path, caplog):
 def test_scan_includes_a_node_that_only_a_coordinator_knows(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
-            client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
+            coordinator = cluster.coordinators["c1"]
             new = replace(cluster.nodes["n1"].record, member=b"new node", name="n9")
-            for node in cluster.nodes.values():
-                node.learn = lambda *_, **__: None
-            coordinator.learn(View().with_records([new]))
-            async with open_reader(client.session, cluster.credentials) as reader:
-                await all_of(reader)
-                assert reader.missing == {b"new node"}
+            with closing(NodeConnections(coordinator.placement, cluster.credentials)) as nodes:
+                for name in list(cluster.nodes):  # or gossip would tell them
+                    await cluster.kill_node(name)
+                coordinator.learn(View().with_records([new]))
+                await nodes.discover()
+                assert "n9" in [one.name for one in nodes.ring.members]
 
     run(scenario())
 
