@@ -88,11 +88,15 @@ def test_invalid_port_is_a_usage_error(dr: Command, port: str) -> None:
         assert done.code == 2 and "give a number from 1 to 65535, or `off`" in done.err
 
 
-def test_start_checks_the_port_before_it_launches_ray(dr: Command, fake: FakeRay) -> None:
+def test_start_checks_the_port_before_it_launches_ray(
+    dr: Command, fake: FakeRay, monkeypatch
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as foreign:
         port = foreign.getsockname()[1]
         done = dr("start", "carts", "--redis-port", str(port))
     assert done.code == 2 and f"another program uses port {port}" in done.err and not fake.started
+    # Another test may take the port as soon as it is free.
+    monkeypatch.setattr("dynamo_ray.redis.admin.port_changes.bind_error", lambda *_: None)
     assert f"Redis port {port}" in dr("start", "carts", "--redis-port", str(port)).err
     assert fake.started[0][1]["redis_port"] == port
 
