@@ -25,7 +25,7 @@ class DumpError(UsageError):
 
 
 class Origin(Enum):
-    """What the names of a row's fields say about where it comes from."""
+    """The kind of file that a row comes from, judged by the names of its fields."""
 
     ORDINARY = auto()
     EXACT = auto()

@@ -28,7 +28,7 @@ _NO_TOKEN = os.urandom(32)
 
 @dataclass(slots=True)
 class Copy:
-    """One machine's copy. Of two copies, the one with the greater `version` is the later."""
+    """A machine's copy of CLUSTER.json. A greater `version` means a later copy."""
 
     content: Content
     version: int = 0

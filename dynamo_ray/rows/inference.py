@@ -32,7 +32,7 @@ LARGE_INT: ColumnType = ["int64", "beyond float64"]
 
 
 class Found(NamedTuple):
-    """What some values of a column say about its type."""
+    """The type of a column, as far as some of its values show it."""
 
     inferred: ColumnType = NULL
     fits: bool = True  # the recorded type

@@ -28,7 +28,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 @dataclass(frozen=True, slots=True)
 class DiskReport:
-    """One machine's copy, with the names and the merged view of the cluster's nodes there."""
+    """A machine's copy of CLUSTER.json, with the names and the merged view of its nodes."""
 
     copy: Copy
     nodes: list[str]
