@@ -59,7 +59,7 @@ from dynamo_ray.wire.keys import PEER, READER, key_id, keys_by_id, peer_credenti
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
-from dynamo_ray.wire.tick_alignment import until_next_tick
+from dynamo_ray.wire.tick_alignment import phase_of, until_next_tick
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT, remember
 
 CONNECT_POLL_S = 0.005
@@ -97,6 +97,7 @@ class Member:
         self.time = TimeDriver(me, times, self.peers)
         self._followed: object = None  # the membership records from which `peers` was made
         self.listener: Listener | None = None
+        self._phase_s = 0.0
         self.longest_stall_s = 0.0
         self.started_at = runtime.wall_s()
         self._process_metrics = ProcessMetrics()
@@ -261,6 +262,7 @@ class Member:
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
         self._answered = set()
+        self._phase_s = phase_of(record.name, record.role == NODE_ROLE) * self.settings.times.tick_s
         self._set_record(record)
         self._follow_view(ring_changed=True)
         self._spread()
@@ -410,7 +412,7 @@ class Member:
                 peer.set_address((record.host, record.port))
         self.detector.watch(self.peers, runtime.monotonic())
         for peer in self.peers.values():
-            peer.ping_every(self.detector.beat_s)
+            peer.ping_every(self.detector.beat_s, self._phase_s)
 
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
         hooks = Hooks(
@@ -474,7 +476,7 @@ class Member:
             except Exception as error:
                 stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            await asyncio.sleep(until_next_tick(tick_s))
+            await asyncio.sleep(until_next_tick(tick_s, self._phase_s))
 
 
 def reply_to(connection: Any, call: int, kind: int, fields: Any) -> Refused | None:

@@ -52,6 +52,8 @@ RAY_SETTINGS = {
     "RAY_event_stats_print_interval_ms": "86400000",
     "RAY_USAGE_STATS_ENABLED": "0",
 }
+# At Ray's default of 15, requests wait whenever Ray's agent collects its statistics.
+PRIORITY = {"RAY_worker_niceness": "0"}
 # Ray replaces 127.0.0.1 with the machine's own address, except with this setting, which is meant
 # for macOS.
 LOOPBACK_ONLY = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
@@ -79,7 +81,7 @@ def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
 @_with_retry
 def start_here(options: Mapping[str, Any] = QUIET) -> None:
     """Start and connect to a local Ray that ends with this process. `options` go to `ray.init`."""
-    for name, value in RAY_SETTINGS.items():
+    for name, value in (RAY_SETTINGS | PRIORITY).items():
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
 
@@ -217,7 +219,7 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
     try:
         done = subprocess.run(
             command,
-            env={"RAY_worker_niceness": "0", **_environment(instance), LOOPBACK_ONLY: "0"},
+            env={**PRIORITY, **_environment(instance), LOOPBACK_ONLY: "0"},
             capture_output=True,
             text=True,
             timeout=START_S,
