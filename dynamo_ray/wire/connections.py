@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from dynamo_ray.native._compiled import InlineConnection
 
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
+MIN_RATE = 0.98  # of the other side's clock, relative to this one's
+MAX_GAIN_S = 0.2  # bounds the error of a clock reading if the other machine was suspended
 
 # Called with (connection, call id, kind, fields). The call id is 0 for a one-way message.
 Handler = Callable[["Connection", int, int, list[Any]], None]
@@ -351,9 +353,16 @@ class Connection(LendableConnection):
         ping = self._pings.pop(call, None)
         if ping is None:
             self.late_replies += 1
-        elif self._take_clock_reading(fields):
+            return
+        remote_ms, heard_at = self.remote_ms, self.heard_at
+        if self._take_clock_reading(fields):
             sent_at, on_pong = ping
             self.round_trip_s = self.heard_at - sent_at
+            # If this side read the answer late, the new reading would make all deadlines early by
+            # as much. So the previous one stands, as far as the round trip allows it to be right.
+            gain_ms = remote_ms + int((self.heard_at - heard_at) * 1000 * MIN_RATE) - self.remote_ms
+            if 0 < gain_ms <= 1000 * min(self.round_trip_s, MAX_GAIN_S):
+                self.remote_ms += gain_ms
             on_pong(self.heard_at)
 
     def _take_clock_reading(self, fields: list[Any]) -> bool:
