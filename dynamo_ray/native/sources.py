@@ -12,6 +12,7 @@ from pathlib import Path
 from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
+from dynamo_ray.core import lateness
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
@@ -86,6 +87,8 @@ def formats_header() -> str:
         "COMBINE_BYTES": unpersisted.COMBINE_BYTES,
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
+        "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
+        "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,
         **_for_exact_writes(),
     }
     return "".join(f"#define {name} {number + 0}\n" for name, number in numbers.items())

@@ -1,6 +1,5 @@
 """Tests of an overloaded coordinator's fast path, with real servers in virtual time."""
 
-import asyncio
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
@@ -13,7 +12,6 @@ from benchmarks.machines.shape import config_of
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.fairness import BACKLOG_FACTOR, SMALL_KEYS
-from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import ClientGet, Code, GetDone
 from dynamo_ray.core.messages.options import RequestOptions
@@ -171,26 +169,6 @@ def test_slow_path_request_leaves_later_requests_on_the_fast_path(overload, monk
             overload.send([retry, *overload.gets(10)])
         assert overload.outcomes() == {"ok": 6 * 31}
     assert len(in_python) == 6
-
-
-@pytest.mark.extended
-def test_only_puts_whose_first_replica_is_slow_fall_back_to_python(overload, monkeypatch):
-    ring, keys = overload.server.ring, overload.cluster.keys
-    slow, core = ring.members[0].node, overload.clients[0]
-
-    async def mark_slow():
-        overload.server.coordinator.speculation.slow = frozenset([slow])
-
-    async def put(key):
-        await overload.cluster.clients[core].put(key, b"new")
-        await asyncio.sleep(0.01)
-
-    with counting(monkeypatch, Coordinator, "on_request") as in_python:
-        for key in keys:
-            overload.model.gather([(overload.core, mark_slow())])
-            overload.model.gather([(core, put(key))])
-    expected = [key for key in keys if ring.owners(partition_of(key, ring.partitions))[0] == slow]
-    assert [call[2].keys[0] for call in in_python] == expected != []
 
 
 @pytest.mark.extended

@@ -139,14 +139,23 @@ class _Recorder:
 
     @property
     def channels(self) -> _Recorder:
-        # This class also implements the `begun` and `ended` methods of Channels.
+        # This class also implements the methods of Channels that a request uses.
         return self
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
         return [self._traced_channel(channel) for channel in self.session.ordered(keys)]
 
-    def slowest_round_trip_s(self, traced: _TracedChannel) -> float:
-        return self.session.slowest_round_trip_s(traced.channel)
+    def ping_after_s(self, traced: _TracedChannel, size: int) -> float:
+        return self.session.channels.ping_after_s(traced.channel, size)
+
+    def hedge_after_s(self, traced: _TracedChannel) -> float:
+        return self.session.channels.hedge_after_s(traced.channel)
+
+    def on_answers(self, traced: _TracedChannel, count: int, slowest_s: float, size: int) -> None:
+        """Ignore a traced request's latency, because its reply waits for the end of the trace."""
+
+    def try_hedge(self, traced: _TracedChannel) -> bool:
+        return self.session.channels.try_hedge(traced.channel)
 
     def _traced_channel(self, channel: Channel) -> Channel:
         traced = self._traced.get(channel)

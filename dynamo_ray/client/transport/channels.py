@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import islice
-from math import inf
 from typing import Any, Protocol, cast
 
+from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.client.key_routing import routing_table
 from dynamo_ray.core.client.locality import Choice, Locality, are_spread
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -79,6 +79,8 @@ class Channels:
         self._outstanding: dict[Channel, int] = dict.fromkeys(self._open.values(), 0)
         self._unhealthy: dict[Channel, IsAlive] = {}
         self._unhealthy_since: dict[str, float] = {}
+        self._hedging = Hedging[Channel]()
+        self._avoided: frozenset[Channel] = frozenset()  # unhealthy or slow
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}
         self._locality = Locality(b"%d" % turn)
@@ -134,6 +136,7 @@ class Channels:
             channel.set_address((self._records[name].host, self._records[name].port))
             if self.is_spread and isinstance(channel, Peer):
                 channel.ping_every(SPREAD_PING_S)
+        self._hedging.forget(before.values())
         for channel in before.values():
             self._unhealthy.pop(channel, None)
             self._close_if_idle(channel)
@@ -166,9 +169,11 @@ class Channels:
             self.update()
 
     def on_heard(self, name: str, at: float) -> None:
-        took_s = getattr(self._open.get(name), "round_trip_s", None)
-        if self.is_spread and took_s is not None and self._locality.on_round_trip(name, took_s, at):
-            self.update()
+        channel = self._open.get(name)
+        if isinstance(channel, Peer) and (took_s := channel.round_trip_s) is not None:
+            self._hedging.on_ping(channel, took_s, at)
+            if self.is_spread and self._locality.on_round_trip(name, took_s):
+                self.update()
 
     def on_operations(self, count: int) -> None:
         """Count operations, to decide whether the client is busy enough to route them by key."""
@@ -194,17 +199,28 @@ class Channels:
             return not channel.connected, channel in self._unhealthy
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
 
-    def slowest_round_trip_s(self, channel: Channel) -> float:
-        """Return the longest recent ping time to the zone of the coordinator behind `channel`.
+    # ---- when a request is late
 
-        Callers use it to shorten their wait before failing over to another coordinator. Returns
-        infinity, meaning "wait the full time", if the ping time is unknown. Does the same if
-        another coordinator is unhealthy, since several slow ones suggest overload, not a crash.
-        """
-        # If several coordinators are late, overload is more likely than a fault.
-        is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
-        name = self._names.get(channel) if is_only_suspect else None
-        return self._locality.slowest_round_trip_s(name, runtime.monotonic()) if name else inf
+    def ping_after_s(self, channel: Channel, size: int = 0) -> float:
+        return self._hedging.ping_after_s(channel, size)
+
+    def hedge_after_s(self, channel: Channel) -> float:
+        return self._hedging.hedge_after_s(channel)
+
+    def on_answers(self, channel: Channel, count: int, slowest_s: float, size: int = 0) -> None:
+        """Record `count` answers to small requests, and the highest of their latencies."""
+        self._hedging.on_answers(channel, count, slowest_s, runtime.monotonic(), size)
+
+    def try_hedge(self, late: Channel) -> bool:
+        """Return whether a request may also go to another coordinator, and count it if so."""
+        self._update_avoided()
+        healthy = [one for one in self._names if one.connected and one not in self._unhealthy]
+        return late in self._names and self._hedging.try_hedge(late, healthy, runtime.monotonic())
+
+    def _update_avoided(self) -> None:
+        if self._avoided:
+            self._unhealthy = {c: alive for c, alive in self._unhealthy.items() if not alive()}
+            self._avoided = self._hedging.slow(runtime.monotonic()).union(self._unhealthy)
 
     # ---- which channel a request takes
 
@@ -226,17 +242,18 @@ class Channels:
         Returns None if none is found, or if the client is not currently routing requests by key.
         """
         best = self.for_key(key)
-        if best is not None and (best in self._unhealthy or not best.connected):
+        if best is not None and (best in self._avoided or not best.connected):
             best = self.ordered((key,))[0]
         return None if best in self._unhealthy else best
 
     def first(self) -> Channel | None:
         """Pick a connection to a lightly loaded coordinator, for the client's fast path.
 
-        Returns None if any coordinator is unhealthy, which leaves failover to the slow path.
+        Returns None if all are unhealthy or slow, which leaves the choice to the slow path.
         """
-        for tier in () if self._unhealthy else (self._near, self._far):
-            if channels := [channel for channel in tier if channel.connected]:
+        self._update_avoided()
+        for tier in self._near, self._far:
+            if channels := [one for one in tier if one.connected and one not in self._avoided]:
                 return self._by_load(channels, self._turn + 1)[0]
         return None
 
@@ -244,22 +261,21 @@ class Channels:
         self._turn += 1
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        """Return the coordinators' channels in failover order: healthy, unhealthy, disconnected."""
+        """Return the coordinators' channels in failover order: healthy, slow, unhealthy, lost."""
         self._turn += 1
-        if self._unhealthy:
-            self._unhealthy = {c: alive for c, alive in self._unhealthy.items() if not alive()}
-        near, far = self._near, self._far
-        if not self._unhealthy and all([channel.connected for channel in near + far]):
+        self._update_avoided()
+        near, far, avoided = self._near, self._far, self._avoided
+        if not avoided and all([channel.connected for channel in near + far]):
             ordered = self._by_load(near, self._turn) + far
         else:
-            ranked: dict[tuple[bool, bool, bool], list[Channel]] = {}
+            ranked: dict[tuple[bool, ...], list[Channel]] = {}
             for channel in dict.fromkeys([*near, *far, *self._spare_channels()]):
-                rank = not channel.connected, channel in self._unhealthy, channel not in near
-                ranked.setdefault(rank, []).append(channel)
+                faults = not channel.connected, channel in self._unhealthy, channel in avoided
+                ranked.setdefault((*faults, channel not in near), []).append(channel)
             ranks = [ranked[rank] for rank in sorted(ranked)]
             ordered = [one for rank in ranks for one in self._by_load(rank, self._turn)]
         best = self.for_key(keys[0]) if self._table and keys else None
-        if best is None or not best.connected or best in self._unhealthy:
+        if best is None or not best.connected or best in avoided:
             return ordered
         if len(keys) > 1 and self.for_key(keys[-1]) is not best:  # a multi-key call is not split
             return ordered
@@ -270,7 +286,7 @@ class Channels:
 
         Channels to the client's default coordinators come before those opened for routing by key.
         """
-        healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
+        healthy = (one for one in self._names if one.connected and one not in self._avoided)
         return list(islice(healthy, 2))  # the usual channels come first in `_names`
 
     def _by_load(self, channels: list[Channel], turn: int) -> list[Channel]:
@@ -296,7 +312,7 @@ class Channels:
             if channel not in self._unhealthy:
                 self._unhealthy_since[self._names[channel]] = now
             self._unhealthy[channel] = until
-            self._locality.on_late(now)
+            self._avoided |= {channel}
             if self.is_spread and self._unhealthy_since[self._names[channel]] + SILENT_S <= now:
                 asyncio.get_running_loop().call_soon(self.update)
 

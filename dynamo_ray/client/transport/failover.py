@@ -14,16 +14,18 @@ from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordin
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
 from dynamo_ray.core.client.replies import is_final, select_rows, widened
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
+from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
+from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.wire.errors import Failure
 
 GRACE_S = 0.25
+# The longest wait for an answer before a ping, and for that ping before a retry elsewhere. It is
+# shortened for a short time-out. Small requests are hedged sooner (core/client/hedging.py).
 HEDGE_S = 0.2
 MIN_HEDGE_S = 0.05
-# On several machines, a small get or put follows the round trips of pings instead, down to this.
-QUICK_HEDGE_S = 0.015
-QUICK_HEDGE_KEYS = 64
 SILENCE_S = 0.5
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
 LATE_REPLY_S = 10.0
@@ -48,8 +50,6 @@ class Pool(Protocol):
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]: ...
 
-    def slowest_round_trip_s(self, channel: Channel) -> float: ...
-
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None: ...
 
     def mark_failed(self, channel: Channel) -> None: ...
@@ -57,14 +57,6 @@ class Pool(Protocol):
     def begun(self) -> None: ...
 
     def ended(self) -> None: ...
-
-
-def hedge_s(pool: Pool, channel: Channel) -> float:
-    """Return the time-out in seconds for detecting an unresponsive coordinator on `channel`.
-
-    The client uses it twice: it waits this long for a reply, then pings and waits as long again.
-    """
-    return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
 def ask_local(
@@ -164,6 +156,8 @@ class Request:
         "_original",
         "_patience_s",
         "_pool",
+        "_sent_at",
+        "_size",
         "_timer",
         "_work",
     )
@@ -177,14 +171,15 @@ class Request:
         awaits: IsAwaited,
         first: Any = None,
         sent_to: Channel | None = None,
+        waited_s: float = 0.0,
     ) -> None:
         """Send `message` to a coordinator, or take over a request that was already sent once.
 
         Row i is resent only while `awaits(i)`. To take over a request, pass one of these:
 
         - `first`: the reply to the first attempt, if that has already arrived.
-        - `sent_to`: the channel on which the first attempt is still pending. The caller must then
-          forward that attempt's outcome to `on_reply` or `on_failure`.
+        - `sent_to`: the channel on which the first attempt is still pending, since `waited_s` ago.
+          The caller must then forward that attempt's outcome to `on_reply` or `on_failure`.
         """
         self._pool = pool
         self._on_answer = on_answer
@@ -199,8 +194,13 @@ class Request:
         loop = asyncio.get_running_loop()
         self._ends_at = loop.time() + timeout_s + GRACE_S
         self._max_patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
-        self._patience_s = self._patience_for(ordered[0]) if ordered else self._max_patience_s
-        waits_s = self._patience_s if sent_to is None else 0.0  # the caller has waited already
+        self._patience_s, self._sent_at = self._max_patience_s, loop.time() - waited_s
+        self._size = _small_size(message) if ordered and first is None else 0
+        waits_s = self._max_patience_s
+        if self._size:
+            self._patience_s = 0.0  # until the first ping
+            waits_s = min(waits_s, pool.channels.ping_after_s(ordered[0], self._size))
+        waits_s = max(0.0, waits_s - waited_s)
         self._timer = loop.call_later(waits_s, self._check_alive, context=Context())
         pool.begun()
         effects = self._attempts.start()
@@ -227,26 +227,29 @@ class Request:
             else:
                 self._send(effect)
 
-    def _patience_for(self, channel: Channel) -> float:
-        if self._work > QUICK_HEDGE_KEYS or type(self._original) not in (ClientGet, ClientPut):
-            return self._max_patience_s
-        return min(self._max_patience_s, hedge_s(self._pool, channel))
-
     def _check_alive(self) -> None:
         if self._current is None:
+            self._patience_s = self._max_patience_s
             self._set_timer(self._check_alive)
-        else:
-            self._patience_s = max(self._patience_s, self._patience_for(self._current))
-            due = asyncio.get_running_loop().time() + self._patience_s
-            self._set_timer(self._on_silence, self._current, self._current.listen(), due)
+            return
+        if not self._attempts.is_first:
+            self._patience_s = self._max_patience_s
+        elif self._patience_s < self._max_patience_s:
+            wait_s = max(self._patience_s, self._pool.channels.hedge_after_s(self._current))
+            self._patience_s = min(self._max_patience_s, wait_s)
+        due = asyncio.get_running_loop().time() + self._patience_s
+        self._set_timer(self._on_silence, self._current, self._current.listen(), due)
 
     def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
-        was_blocked = asyncio.get_running_loop().time() > due + self._patience_s
-        is_early = self._patience_for(channel) > self._patience_s  # it has grown meanwhile
-        self._patience_s = self._max_patience_s  # only the first check is quick
-        self._set_timer(self._check_alive)
+        channels, waited_s = self._pool.channels, self._patience_s
         # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
-        if not (was_blocked or is_early or is_alive()):
+        is_silent = asyncio.get_running_loop().time() <= due + waited_s and not is_alive()
+        if is_silent and waited_s < self._max_patience_s:
+            is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
+            is_silent = is_late and channels.try_hedge(channel)
+        self._patience_s = min(self._max_patience_s, 2 * waited_s)
+        self._set_timer(self._check_alive)
+        if is_silent:
             self._pool.mark_silent(channel, is_alive)
             reached = [one for one in self._pool.ordered() if one.connected]
             self._perform(self._attempts.on_silence(channel, reached))
@@ -300,6 +303,10 @@ class Request:
     ) -> None:
         """Handle the reply to `request`, of which only `rows` were sent, if those are given."""
         self._pool.channels.ended(channel, self._work)
+        if self._size and channel is self._attempts.first:
+            took_s = asyncio.get_running_loop().time() - self._sent_at
+            self._pool.channels.on_answers(channel, 1, took_s, self._size)
+            self._size = 0
         try:
             message = from_fields(kind, fields)
         except BadMessageError as error:
@@ -338,3 +345,11 @@ class Request:
             self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * stall_s)
         else:
             self._perform(self._attempts.on_deadline())
+
+
+def _small_size(message: Any) -> int:
+    """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
+    if type(message) not in (ClientGet, ClientPut, ClientExact) or len(message.keys) > MAX_KEYS:
+        return 0
+    values = getattr(message, "values", ())
+    return KEY_COST * len(message.keys) + sum(map(len, filter(None, values)))

@@ -81,11 +81,6 @@ class FlowControl:
         return self._window.share
 
     @property
-    def quickest_s(self) -> float:
-        """The shortest time that a recent request has taken."""
-        return self._window.quickest_s
-
-    @property
     def retry_after_s(self) -> float:
         """The seconds to wait before a retry after overload, estimated from recent queueing."""
         return max(MIN_RETRY_S, round(self._waited_s, 1))
@@ -248,8 +243,8 @@ class TrackedRequest:
         now = traffic.began(self.weight, self.since)
         self._sent_at = sent_at = self.since
         left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self.timeout_s) - (now - sent_at))
-        session, awaits = traffic.session, self.awaits
-        return Request(session, self.message, left_s, self._on_reply, awaits, sent_to=channel)
+        request = traffic.session, self.message, left_s, self._on_reply, self.awaits
+        return Request(*request, sent_to=channel, waited_s=now - sent_at)
 
     def _awaits_sent(self, at: int) -> bool:
         """Return whether a caller waits for row `at` of `message`, which retries may narrow."""

@@ -229,9 +229,6 @@ class Session:
             self._lost.set()
         return ordered
 
-    def slowest_round_trip_s(self, channel: Channel) -> float:
-        return self.channels.slowest_round_trip_s(channel)
-
     async def _first_coordinator(self, deadline: float) -> None:
         loop = asyncio.get_running_loop()
         while not self.is_connected:

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.client.transport.channels import Channel
-from dynamo_ray.client.transport.failover import HEDGE_S, LATE_REPLY_S, hedge_s
+from dynamo_ray.client.transport.failover import HEDGE_S, LATE_REPLY_S
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.operations import OperationKind
@@ -28,7 +28,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import InlineLoop
 
 POLL_S = HEDGE_S / 4
-MIN_POLL_S = 0.01
+MIN_CHECK_S = 0.001  # uvloop rounds shorter waits down to none
 MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
 # Concurrent operations are more efficient in batches. So if two threads wanted the connection at
 # the same time, it is not lent again for this long.
@@ -60,7 +60,7 @@ class SingleRequests:
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
         self._keyed = KeyedSenders(traffic, self._open_sender)
         self._polled: dict[Connection, Channel] = {}  # those whose sender is in use
-        self._is_polling = False
+        self._is_polling = self._is_checking = False
         self._compiled: Any = getattr(module(), "Sender", None)
         session = traffic.session
         if self._compiled is not None and isinstance(session, Session):
@@ -124,6 +124,7 @@ class SingleRequests:
             self._used_at = now
         self.wants_socket = now < self._used_at + UNUSED_S
         self._resume(connection)
+        self._schedule_check()
         return unread, is_closed
 
     def _on_busy(self, is_busy: bool) -> None:
@@ -143,11 +144,12 @@ class SingleRequests:
         if connection is None:
             return None
         sender: Any = connection.interceptor or self._create_sender(connection, channel)
-        self._set_timeouts(sender)
+        self._set_timeouts(sender, self._channels[connection])
         sender.is_open, sender.is_pipelined = True, self._traffic.session.channels.routes_by_key
         return sender
 
-    def _set_timeouts(self, sender: Any) -> None:
+    def _set_timeouts(self, sender: Any, channel: Channel) -> None:
+        sender.late_s = min(HEDGE_S, self._traffic.session.channels.ping_after_s(channel))
         sender.default_s = usual_s = self._traffic.usual_s
         sender.extended_s = self._traffic.left_s(0.0, usual_s)
 
@@ -172,13 +174,34 @@ class SingleRequests:
         self._traffic.session.channels.begun(channel, 1)
         self._polled[connection] = channel
         self._schedule_poll()
+        self._schedule_check()
+
+    def _watched(self) -> list[Any]:
+        """Return the senders whose late requests no blocking caller or local coordinator finds."""
+        senders: list[Any] = [
+            one.interceptor for one in self._polled if isinstance(one, Connection)
+        ]
+        return [one for one in senders if not one.has_socket]
+
+    def _schedule_check(self) -> None:
+        # One timer serves all requests, because a timer for each would cost more than sending it.
+        if not self._is_checking and (senders := self._watched()):
+            self._is_checking, now = True, runtime.monotonic()
+            late_at = min(one.late_s + (one.sent_at if one.waiting else now) for one in senders)
+            wait_s = max(MIN_CHECK_S, late_at - now)
+            self._traffic.loop.call_later(wait_s, self._check_late, context=Context())
+
+    def _check_late(self) -> None:
+        for sender in self._watched():
+            if sender.waiting and sender.sent_at + sender.late_s <= runtime.monotonic():
+                self._fall_back(sender.connection)
+        self._is_checking = False
+        self._schedule_check()
 
     def _schedule_poll(self) -> None:
         if self._polled and not self._is_polling:
             self._is_polling = True
-            patience_s = hedge_s(self._traffic.session, next(iter(self._polled.values())))
-            poll_s = max(MIN_POLL_S, POLL_S * patience_s / HEDGE_S)
-            self._traffic.loop.call_later(poll_s, self._poll, context=Context())
+            self._traffic.loop.call_later(POLL_S, self._poll, context=Context())
 
     def _poll(self) -> None:
         self._is_polling = False
@@ -195,16 +218,14 @@ class SingleRequests:
     def _poll_sender(self, connection: Connection, channel: Channel) -> None:
         session = self._traffic.session
         sender: Any = connection.interceptor
-        count, *latencies = sender.latencies()
+        count, quickest_s, slowest_s = sender.latencies()
         if count:
-            self._traffic.on_latencies(*latencies)
-            self._set_timeouts(sender)
+            self._traffic.on_latencies(quickest_s, slowest_s)
+            session.channels.on_answers(channel, count, slowest_s)
+            self._set_timeouts(sender, channel)
             session.channels.on_operations(count)
-        if sender.waiting:
-            # The coordinator may be near, and its nodes far away.
-            patience_s = min(HEDGE_S, self._traffic.quickest_s + hedge_s(session, channel))
-            if sender.sent_at + patience_s <= runtime.monotonic():
-                self._fall_back(connection)
+        if sender.waiting and sender.sent_at + HEDGE_S <= runtime.monotonic():
+            self._fall_back(connection)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
             del self._polled[connection]

@@ -107,6 +107,16 @@ class Attempts(Generic[C]):
         """The indexes in the original message of the keys that the latest attempt is to send."""
         return self._retried_rows or range(len(self._message.keys))
 
+    @property
+    def first(self) -> C:
+        """The coordinator of the first attempt."""
+        return self._tried[0]
+
+    @property
+    def is_first(self) -> bool:
+        """Whether no other coordinator has been tried, or found silent."""
+        return len(self._tried) == 1 and not self._silent
+
     def is_stored_already(self, row: int) -> bool:
         """Return whether the put in `row` has succeeded, and is resent only to flag its id."""
         return self._unmarked is not None and row not in failed_rows(self._unmarked)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import blake2b
-from math import exp2, inf
+from math import inf
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -26,10 +26,6 @@ AVOID_S = 60.0  # how long a coordinator that could not be reached ranks last
 BUSY_RATE = 20
 KEEP_S = 10.0  # how long a further connection stays open after it was last needed
 SAME_DISTANCE_S = 0.0002  # zones whose round trips differ by less count as equally near
-HALF_LIFE_S = 10.0  # of the estimate of the slowest round trip
-# An overloaded coordinator looks silent too, and resent requests add to the load. So round trips
-# are trusted for only this many late requests at once, and for one more each second.
-LATE_BURST = 12
 
 
 class Choice(NamedTuple):
@@ -56,10 +52,8 @@ class Locality:
         self._zones_at: dict[str, set[str]] = {}  # by host
         self._host = ""
         self._quickest_s: dict[str, float] = {}  # by zone
-        self._slowest: dict[str, tuple[float, float]] = {}  # by zone: the round trip, and when
         self._failed_at: dict[str, float] = {}
         self._needed_at: dict[str, float] = {}
-        self._late_until = -inf  # each late request adds a second
         self._operations, self._counted_from, self._busy_at = 0, -inf, -inf
 
     def on_view(self, view: View) -> None:
@@ -81,18 +75,13 @@ class Locality:
     def on_unreachable(self, name: str, now: float) -> None:
         self._failed_at[name] = now
 
-    def on_late(self, now: float) -> None:
-        """Record that a request has failed over to another coordinator."""
-        self._late_until = min(max(now, self._late_until) + 1, now + 2 * LATE_BURST)
-
     def on_needed(self, name: str, now: float) -> None:
         """Record that a request needs this coordinator, so that a connection to it is kept."""
         self._needed_at[name] = now
 
-    def on_round_trip(self, name: str, took_s: float, now: float) -> bool:
+    def on_round_trip(self, name: str, took_s: float) -> bool:
         """Record a ping's duration. Return True if the choice of coordinators may change."""
         zone = self._records[name].zone
-        self._slowest[zone] = max(took_s, self._slowest_s(zone, now)), now
         is_quickest = took_s < self._quickest_s.get(zone, inf)
         if is_quickest:
             self._quickest_s[zone] = took_s
@@ -113,12 +102,6 @@ class Locality:
 
     def is_avoided(self, name: str) -> bool:
         return name in self._failed_at
-
-    def slowest_round_trip_s(self, name: str, now: float) -> float:
-        """Return the slowest recent ping to this coordinator's zone, or infinity if unknown."""
-        zone = self._records[name].zone
-        is_trusted = zone in self._slowest and self._late_until < now + LATE_BURST - 1
-        return self._slowest_s(zone, now) if is_trusted else inf
 
     def choose(self, now: float) -> Choice:
         self._failed_at = self._recent(self._failed_at, now - AVOID_S)
@@ -141,10 +124,6 @@ class Locality:
         zones = [zone for zone in zones if zone in here] or zones
         most_s = min(self._quickest_s.get(zone, inf) for zone in zones) + SAME_DISTANCE_S
         return next(zone for zone in zones if self._quickest_s.get(zone, inf) <= most_s)
-
-    def _slowest_s(self, zone: str, now: float) -> float:
-        took_s, at = self._slowest.get(zone, (0.0, now))
-        return took_s * exp2((at - now) / HALF_LIFE_S)
 
     def _recent(self, times: dict[str, float], since: float) -> dict[str, float]:
         return {name: at for name, at in times.items() if at > since and name in self._records}

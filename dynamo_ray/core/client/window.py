@@ -31,7 +31,6 @@ class CongestionWindow:
         self._answered_at = 0.0
         self._late_s = late_s
         self._min_rtt_s = late_s
-        self.quickest_s = 0.0  # among the recent answers
         self._halved_at = float("-inf")
 
     @property
@@ -58,7 +57,6 @@ class CongestionWindow:
         if not is_load:
             self._patience_s = max(TIMEOUT_FACTOR * took_s, DECAY * self.patience_s(now))
             self._answered_at = now
-            self.quickest_s = min(took_s, self.quickest_s / DECAY or took_s)
         if is_load or took_s > self._min_rtt_s + self._late_s:
             if sent_at > self._halved_at:
                 self.size = max(float(MIN_SIZE), self.size / 2)

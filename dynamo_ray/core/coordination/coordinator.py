@@ -7,8 +7,10 @@ machine. These keep running after the client has its answer, to finish replicati
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from math import inf
 
-from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
+from dynamo_ray.core.coordination.combined_reply import CallResult
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
     BACKLOG_FACTOR,
@@ -28,15 +30,24 @@ from dynamo_ray.core.coordination.owner_calls import (
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
+from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
+from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
 from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, Code, Fetched, Merge, Merged, Mint, Refused
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    Code,
+    Fetched,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    Refused,
+)
 from dynamo_ray.core.messages.unions import DataRequest
-from dynamo_ray.core.settings import Durability
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 # The sender of the gets that a coordinator makes for delayed read repairs. Nobody awaits them.
@@ -50,15 +61,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.missed = StaleReads()
         self.skipped = MissedCopies(may_relay=True)
         self._fast_puts = 0
-        self.speculation = Speculation()
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
-        self._choose_patience(routing.ring)
-
-    def _choose_patience(self, ring: Ring) -> None:
-        awaits_fsync = Durability[self.routing.settings.durability].answers_after == "fsync"
-        machines = {member.machine for member in ring.members}
-        self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
         """Return how many requests, keys and bytes the C fast path may admit from `client`.
@@ -114,49 +118,18 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         for node in sorted(self.routing.suspected) if total != before else ():
             self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
 
-    def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
-        # The first owner was not slow when a put began, or the fast path would not have taken it.
-        return self._operations(request, frozenset())[1]
-
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""
         before = {member.node for member in self.routing.ring.members}
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
-        self.speculation.forget_slow(self._removed)
-        self._choose_patience(ring)
         out = super().on_ring(ring, now, wall_ms)
         for operation in list(self._groups) if gone else ():
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))
         return out + self._effects()
 
-    def on_suspected(
-        self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
-    ) -> list[CoordinatorEffect]:
-        self.speculation.forget_slow(new)
-        return super().on_suspected(suspected, new, now, wall_ms)
-
-    def wakes_at(self) -> float | None:
-        return self.speculation.wakes_at()
-
-    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
-        self._now, self._wall_ms = now, wall_ms
-        late = self.speculation.late(now, silence_s)
-        self.speculation.forget_slow(self.routing.suspected | self._removed)
-        for call in late:
-            operation = self._by_call[call]
-            if not self.speculation.has_budget:
-                self.speculation.postpone(call, now)
-            elif isinstance(operation.state_machine, Put):
-                effects = operation.state_machine.on_late(operation.calls[call].send.node)
-                if effects:
-                    self.speculation.on_speculated()
-                self._perform(operation, effects)
-        return self._effects()
-
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         out = super().on_tick(now, wall_ms)
-        self.speculation.on_tick(now)
         for operation in list(self._groups):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:
@@ -183,17 +156,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return left
 
     def _split(self, request: QueuedRequest) -> tuple[RowResults, list[Operation]]:
-        return self._operations(request, self.speculation.slow)
-
-    def _operations(
-        self, request: QueuedRequest, slow: frozenset[bytes]
-    ) -> tuple[RowResults, list[Operation]]:
         message, routing = request.message, self.routing
         assert not isinstance(message, ClientExact)
         if isinstance(message, ClientGet):
             results: GetRequest | PutRequest = GetRequest(message, routing)
         else:
-            results = PutRequest(message, routing, slow)
+            results = PutRequest(message, routing, self._slow)
         return results, [Operation(request, results, group, routing) for group in results.groups]
 
     def _start(self, operation: Operation) -> None:
@@ -267,8 +235,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self._perform(operation, operation.state_machine.on_deadline())
 
     def _close(self, operation: Operation) -> None:
-        for call in operation.calls:
-            self.speculation.on_end(call)
         if isinstance(operation.state_machine, Put) and operation in self._groups:
             self._note_skipped(operation, operation.state_machine)
         super()._close(operation)
@@ -293,21 +259,42 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if is_merge:
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
-        elif isinstance(message, Mint) and len(message.keys) <= MAX_KEYS:
-            begin_s = self.speculation.on_mint(call, sent.node, self._now)
-            if isinstance(operation.state_machine, Put) and operation.state_machine.has_next_owner:
-                timeout_s = min(timeout_s, begin_s)
+        if is_awaited and not is_get and len(message.keys) <= MAX_KEYS:
+            timeout_s = min(timeout_s, self._time_write(operation, call, sent))
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
 
+    def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
+        """Measure a mint or merge. Return the time within which the node must begin or drop it."""
+        put, message, speculation = operation.state_machine, sent.part.message, self.speculation
+        assert isinstance(put, Put) and isinstance(message, Mint | Merge)
+        values = message.values if isinstance(message, Mint) else message.states
+        size = KEY_COST * len(values) + sum(map(len, filter(None, values)))
+        speculation.on_sent(call, sent.node, self._now, size)
+        if isinstance(message, Merge):
+            return inf
+        late_s = speculation.start_timer(call)
+        # A node that stalls then drops the put, instead of making a duplicate of the hedged one.
+        return late_s if speculation.has_budget and put.may_drop(sent.send.node) else inf
+
+    def _on_late(
+        self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
+    ) -> None:
+        # A node with a slow disk is late without being silent.
+        assert isinstance(operation.state_machine, Put)
+        if effects := operation.state_machine.on_late(sent.send.node):
+            self._on_speculated(sent.node)
+            self._perform(operation, effects)
+
     def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:
-        if isinstance(result, Failed):
-            self.speculation.on_end(call)
-        else:
-            self.speculation.on_reply(call, sent.node, result, self._now)
-            if sent.node in self._removed and isinstance(result, Merged | Fetched):
-                # The node was removed: its replacement gets the request.
-                result = OWNERS_CHANGED
+        is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
+        if is_dropped or isinstance(result, Minted | Merged):
+            self.speculation.on_answer(call, self._now)
+        if is_dropped and isinstance(sent.part.message, Mint):  # this adds load, as a hedge does
+            self.speculation.budget.spend()
+        if sent.node in self._removed and isinstance(result, Merged | Fetched):
+            # The node was removed: its replacement gets the request.
+            result = OWNERS_CHANGED
         if isinstance(result, Refused) and result.code == Code.OTHER_EPOCH:
             self._exchange(operation, sent)
         else:

@@ -1,6 +1,7 @@
 """Handles requests for exact (linearizable) keys at a coordinator.
 
 Each operation is forwarded to one owner, which acts as its proposer. Gets first try a quorum read.
+If the proposer is late and silent, the next owner is asked too.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dynamo_ray.core.coordination.owner_calls import (
 from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
+from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
@@ -30,10 +32,11 @@ from dynamo_ray.core.messages.unions import NodeReply
 
 PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
+MIN_RECHECK_S = 0.001
 # An owner gets a little less time than the caller, so that its last answer arrives in time.
 MARGIN_S = 0.2
-# If the first replies to a quorum read disagree, it waits for the others until the next tick. That
-# needs a time-out of this many ticks, so that a proposer still has time afterwards.
+# If the first replies to a quorum read disagree, it waits for the others until they are late, or
+# the next tick. That needs a time-out of this many ticks, so that a proposer still has time.
 MIN_TICKS_TO_WAIT = 5
 NOT_DONE = "no owner of the key could complete the operation before the time-out"
 
@@ -99,14 +102,19 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         return routed_by.ring is self.routing.ring and routed_by.suspected == self.routing.suspected
 
     def wakes_at(self) -> float | None:
-        return min(self._paused.values(), default=None)
+        late_at = super().wakes_at()
+        return (
+            min(self._paused.values(), default=None)
+            if late_at is None
+            else min([late_at, *self._paused.values()])
+        )
 
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         for request in [request for request, at in self._paused.items() if at <= now]:
             del self._paused[request]
             self._send_to_next(OwnerRequest(request.group, request.rows, request.pauses))
-        return self._effects()
+        return super().on_wake(now, wall_ms, silence_s)
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Fail timed-out operations, with "outcome unknown" if they may still take effect."""
@@ -156,6 +164,9 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             return
         read.on_end(result)
         if not read.is_over:
+            for call, sent in group.calls.items() if len(read.replies) == self._quorum else ():
+                self.speculation.on_sent(call, sent.node, self._now, 0)
+                self.speculation.start_timer(call)
             return
         for row, agreed in read.agreed.items():
             group.results.end_read(row, agreed)
@@ -195,6 +206,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             failures = [Failure(at, Code.UNAVAILABLE, self._quorum, 0) for at in lost]
         elif isinstance(result, ExactDone) and len(result.outcomes) == len(request.rows):
             failures = result.failures
+            self.speculation.on_answer(call, self._now)
             self._on_results(request, result)
         else:
             failures = _failure_of_all(result, len(request.rows), group.results.message.kinds)
@@ -254,6 +266,29 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
                 request.tried |= {request.node}
                 self._send_to_next(request)
 
+    def _on_late(
+        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, silence_s: SilenceOf
+    ) -> None:
+        if isinstance(request, ReadCall):
+            self._on_read(group, request.read, None)
+            return
+        if not request.is_awaited or self._next_owner(request, request.node) is None:
+            return
+        # A proposer that answers other calls is probably waiting for a contended key, and a second
+        # proposer would only compete with it.
+        left_s = self.speculation.lateness.late_s(request.node) - silence_s(request.node)
+        if left_s > 0:
+            self.speculation.postpone(call, self._now + max(left_s, MIN_RECHECK_S))
+        else:
+            self._on_speculated(request.node)
+            self._on_silent(group, [request])
+
+    def _next_owner(self, request: OwnerRequest, *without: bytes) -> bytes | None:
+        excluded = request.tried.union(self.routing.suspected, without)
+        owners = self.routing.ring.owners(request.group.results.partitions[request.rows[0]])
+        left = (owner for owner in owners if owner not in excluded)
+        return min(left, key=self._slow.__contains__, default=None)
+
     def _send_to_next(self, request: OwnerRequest) -> None:
         results = request.group.results
         rows = [row for row in request.rows if row in results.left]
@@ -274,9 +309,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         if self._now >= results.retry_until:
             self._give_up(request, NOT_DONE)  # writes that may take effect wait for the deadline
             return
-        excluded = request.tried | self.routing.suspected
-        owners = self.routing.ring.owners(results.partitions[rows[0]])
-        node = next((owner for owner in owners if owner not in excluded), None)
+        node = self._next_owner(request)
         if node is None:
             self._end_round(request)
             return
@@ -285,6 +318,10 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             results.copies[row] += 1
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
+        if len(rows) <= MAX_KEYS:
+            size = KEY_COST * len(rows) + sum(map(len, filter(None, message.values)))
+            self.speculation.on_sent(call, node, self._now, size)
+            self.speculation.start_timer(call)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 
     def _end_round(self, request: OwnerRequest) -> None:

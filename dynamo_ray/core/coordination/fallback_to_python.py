@@ -28,6 +28,7 @@ class FastPathRequest:
     began: float
     wall_ms: int
     weight: int = 0
+    slow: frozenset[bytes] = frozenset()  # the owners that it avoided; known after a fallback
 
     @property
     def is_write(self) -> bool:

@@ -8,13 +8,14 @@ from dynamo_ray.core.coordination.routing import Route, minters
 
 
 class MintAttempts:
-    __slots__ = ("_candidates", "_late", "_route", "_upcoming", "in_progress")
+    __slots__ = ("_candidates", "_dropped", "_late", "_route", "_upcoming", "in_progress")
 
     def __init__(self, route: Route, strict: bool, slow: frozenset[bytes]) -> None:
         self._route = route
         self._candidates = minters(route, strict, slow)
         self._upcoming: list[bytes] = []  # nodes that come before the rest of the candidates
         self._late: frozenset[bytes] = frozenset()
+        self._dropped: frozenset[bytes] = frozenset()
         self.in_progress: tuple[bytes, ...] = ()
 
     @property
@@ -25,6 +26,18 @@ class MintAttempts:
     def has_next_owner(self) -> bool:
         node = self._peek()
         return node in self._route.owners and node not in self._route.suspected
+
+    def may_drop(self, node: bytes) -> bool:
+        return node not in self._dropped and self.has_next_owner
+
+    def on_dropped(self, node: bytes) -> bool:
+        """Record that `node` has dropped the put as late. Return whether to ask it once more.
+
+        The node is answering again, and a version from another one would enlarge the key's clock.
+        """
+        is_repeated = self.may_drop(node) and self.in_progress == (node,)
+        self._dropped |= {node}
+        return is_repeated
 
     def next(self) -> bytes | None:
         if self._peek() is None:

@@ -25,7 +25,7 @@ from dynamo_ray.core.coordination.fallback_to_python import (
 )
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import SilenceOf
+from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation
 from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
@@ -91,6 +91,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
     def __init__(self, routing: RoutingContext) -> None:
         self.routing = routing
         self.late_replies = 0
+        self.speculation = Speculation()
+        self._replayed: FastPathRequest | None = None
         self._limits, self._times = routing.settings.limits, routing.settings.times
         self._groups: dict[G, None] = {}
         self._unanswered = 0  # groups that a caller waits for
@@ -105,6 +107,11 @@ class BaseCoordinator(ABC, Generic[G, S]):
     @property
     def in_flight(self) -> int:
         return len(self._groups) + self._fairness.waiting
+
+    @property
+    def _slow(self) -> frozenset[bytes]:
+        """The owners to ask last. A replay must choose the same owners as the fast path did."""
+        return self.speculation.slow if self._replayed is None else self._replayed.slow
 
     def on_request(
         self,
@@ -168,6 +175,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
+        before = {member.node for member in self.routing.ring.members}
+        self.speculation.lateness.forget(before.difference(one.node for one in ring.members))
         self.routing = replace(self.routing, ring=ring)
         self._limit.on_ring()
         return self._effects()
@@ -178,6 +187,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         """Update the set of suspected nodes, and stop awaiting replies from the `new` ones."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
+        self.speculation.lateness.forget(new)
         for group in list(self._groups) if new else ():
             if group.request.steps is not None:
                 group.request.steps.on_suspected(new, now)
@@ -187,6 +197,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
+        self.speculation.on_tick(now)
         for request in self._fairness.late(now):
             self._refuse(request)
         for group in [group for group in self._groups if group.deadline <= now]:
@@ -276,9 +287,13 @@ class BaseCoordinator(ABC, Generic[G, S]):
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
-        queued.waiting = list(reversed(self._split_as_fast_path(queued)))
-        while queued.waiting:
-            self._start_next(queued)
+        self._replayed = request
+        try:
+            queued.waiting = list(reversed(self._split(queued)[1]))
+            while queued.waiting:
+                self._start_next(queued)
+        finally:
+            self._replayed = None
 
         def replied_at(effect: CoordinatorEffect) -> float:
             earlier = sent.get(_key_of(effect)) if isinstance(effect, ToNode) else None
@@ -289,16 +304,25 @@ class BaseCoordinator(ABC, Generic[G, S]):
         # R replies as on the fast path.
         return sorted(effects, key=replied_at)
 
-    def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[G]:
-        return self._split(request)[1]
+    # ---- timers
 
-    @abstractmethod
     def wakes_at(self) -> float | None:
         """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
+        return self.speculation.wakes_at()
 
-    @abstractmethod
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         """Handle due timers. `silence_s(node)` gives the seconds since that node's last message."""
+        self._now, self._wall_ms = now, wall_ms
+        for call in self.speculation.late(now):
+            group = self._by_call[call]
+            self._on_late(group, call, group.calls[call], silence_s)
+        return self._effects()
+
+    def _on_speculated(self, node: bytes) -> None:
+        self.speculation.on_speculated(node, self._now)
+        is_member = any(member.node == node for member in self.routing.ring.members)
+        if node in self.routing.suspected or not is_member:  # nothing would end its slow period
+            self.speculation.lateness.forget((node,))
 
     # ---- implemented separately for ordinary and exact keys
 
@@ -324,6 +348,10 @@ class BaseCoordinator(ABC, Generic[G, S]):
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:
         """Try other nodes instead of waiting for `calls`, whose nodes are suspected to be down."""
+
+    @abstractmethod
+    def _on_late(self, group: G, call: int, sent: S, silence_s: SilenceOf) -> None:
+        """Ask another owner too, if that can help, because the answer to `call` is late."""
 
     @abstractmethod
     def _on_deadline(self, group: G) -> None:
@@ -427,6 +455,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         if group.request.steps is not None:
             group.request.steps.on_end(call, result, now)
         self._handle(group, call, group.calls.pop(call), result)
+        self.speculation.on_end(call)
 
     def _exchange(self, group: G, sent: S) -> None:
         waiting = self._refused.setdefault(sent.node, [])
@@ -440,6 +469,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         self._groups.pop(group, None)
         for call in group.calls:
             del self._by_call[call]
+            self.speculation.on_end(call)
         group.calls.clear()
         if group.request.steps is not None:
             group.request.steps.on_closed(group)

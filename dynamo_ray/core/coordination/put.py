@@ -84,9 +84,9 @@ class Put:
         """True if the put may have been applied although no node confirmed it."""
         return self._maybe_applied or bool(self._silent and self._phase is Phase.MINTING)
 
-    @property
-    def has_next_owner(self) -> bool:
-        return self._minting.has_next_owner
+    def may_drop(self, node: bytes) -> bool:
+        """Return whether `node` should drop the mint if it cannot begin it before it is late."""
+        return self._minting.may_drop(node)
 
     @property
     def partitions(self) -> Sequence[int]:
@@ -140,6 +140,9 @@ class Put:
     ) -> list[OperationEffect]:
         if isinstance(request, Mint) and is_too_new(code, request) and self.mints_at(node):
             return [Send(node, replace(request, again=False))]
+        if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
+            if self._minting.on_dropped(node):
+                return [Send(node, request)]
         if code in BUSY:
             # Overload takes precedence over other reasons, because a retry may soon succeed.
             self._reason = text if code == Code.OVERLOADED and text else OVERLOADED_TEXT

@@ -24,10 +24,13 @@ static PyObject *coord_begin(Coordinator *coord, PyObject *const *args, Py_ssize
 }
 
 /* end(): flush the messages to nodes, and return (answers, requests for the slow path), or None if
- * both are empty. Each request is (handle, is answered, messages sent, payload or None). */
+ * Python has nothing to do. Each request is (handle, is answered, messages sent, payload or None,
+ * the slow nodes that it avoided or None). */
 static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     if (!flush_peers(coord)) return NULL;
-    if (coord->fallback.first == NULL && PyList_GET_SIZE(coord->answers) == 0) Py_RETURN_NONE;
+    if (coord->fallback.first == NULL && PyList_GET_SIZE(coord->answers) == 0 &&
+        !lacks_timer(coord))
+        Py_RETURN_NONE;
     double now;
     if (coord->clock == NULL || !read_clock(coord->clock, &now)) now = coord->now;
     PyErr_Clear();
@@ -36,9 +39,9 @@ static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     bool ok = fresh != NULL && fallback != NULL;
     for (Pending *req = coord->fallback.first; ok && req != NULL; req = req->next) {
         if (!(ok = report_request(coord, req))) break;
-        PyObject *item =
-            Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
-                          messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size);
+        PyObject *item = Py_BuildValue(
+            "OONy#O", req->handle, req->is_answered ? Py_True : Py_False, messages_of(req),
+            req->payload.ptr, (Py_ssize_t)req->payload.size, req->slow ? req->slow : Py_None);
         ok = append_new(fallback, item);
     }
     PyObject *result = ok ? PyTuple_Pack(2, coord->answers, fallback) : NULL;
@@ -81,22 +84,6 @@ static PyObject *coord_end_chunk(Coordinator *coord, PyObject *Py_UNUSED(connect
     PyObject *result = PyObject_CallOneArg(coord->callback, ended);
     Py_DECREF(ended);
     return result;
-}
-
-static PyObject *coord_mint_latencies(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
-    PyObject *latencies = PyList_New(0);
-    for (size_t i = 0; latencies != NULL && i < coord->peer_count; i++) {
-        Peer *peer = &coord->peers[i];
-        if (peer->mints == 0) continue;
-        uint32_t count = peer->mints < MAX_SAMPLES ? peer->mints : MAX_SAMPLES;
-        PyObject *samples = PyList_New(count);
-        for (uint32_t p = 0; samples != NULL && p < count; p++)
-            set_or_clear(&samples, p, PyFloat_FromDouble(peer->rtt_s[p]));
-        PyObject *entry = Py_BuildValue("nIN", (Py_ssize_t)i, peer->mints, samples);
-        if (!append_new(latencies, entry)) Py_CLEAR(latencies);
-        peer->mints = 0;
-    }
-    return latencies;
 }
 
 static PyObject *stats_tuple(const OpStats *stats) {
@@ -178,6 +165,7 @@ static int coord_clear(Coordinator *coord) {
         Py_CLEAR(coord->peers[i].connection);
         Py_CLEAR(coord->peers[i].conn);
     }
+    for (int i = 0; i < KEY_KINDS; i++) Py_CLEAR(coord->hedging[i].slow);
     Py_CLEAR(coord->serving.handler);
     Py_CLEAR(coord->answers);
     Py_CLEAR(coord->clock);
@@ -207,7 +195,7 @@ static void coord_dealloc(Coordinator *coord) {
 
 static PyMethodDef coord_methods[] = {
     {"set_routes", (PyCFunction)coord_set_routes, METH_VARARGS, "Set the route of each partition."},
-    {"connect", (PyCFunction)coord_connect, METH_VARARGS, "Set a node's connection and time-outs."},
+    {"connect", (PyCFunction)coord_connect, METH_VARARGS, "Set a node's connection and distance."},
     {"sign_with", (PyCFunction)coord_sign_with, METH_VARARGS, "Set the key of contexts."},
     {"begin", (PyCFunction)(void (*)(void))coord_begin, METH_FASTCALL,
      "Set the current time, which is used until the next call."},
@@ -231,15 +219,19 @@ static PyMethodDef coord_methods[] = {
      "Make all requests fall back to the slow path."},
     {"fall_back_if_late", (PyCFunction)coord_fall_back_if_late, METH_VARARGS,
      "Fall back to Python for requests that need a retry or time-out before the next tick."},
-    {"fall_back_if_mint_late", (PyCFunction)coord_fall_back_if_mint_late, METH_VARARGS,
-     "Fall back to Python for puts whose mint will be overdue by the given time."},
+    {"set_hedging", (PyCFunction)coord_set_hedging, METH_VARARGS,
+     "Set when the writes of one kind of keys are late, and which nodes they avoid."},
+    {"late_at", (PyCFunction)coord_late_at, METH_NOARGS,
+     "Return when the first request that can be hedged is late, or infinity."},
+    {"fall_back_to_hedge", (PyCFunction)coord_fall_back_to_hedge, METH_VARARGS,
+     "Fall back to Python for some late requests, and return their number."},
     {"take_waiting", (PyCFunction)coord_take_waiting, METH_O,
      "Return (connection, payload) of a request from the backlog that needs Python, or that "
      "arrived before the given time. Return None if there is none."},
     {"end", (PyCFunction)coord_end, METH_NOARGS,
      "Send the buffered messages. Return (answers, requests for the slow path), or None."},
-    {"mint_latencies", (PyCFunction)coord_mint_latencies, METH_NOARGS,
-     "Return (connection index, mint count, sample latencies) per node since the last call."},
+    {"write_latencies", (PyCFunction)coord_write_latencies, METH_VARARGS,
+     "Return (requests, [(connection index, highest latency)]) since the last call."},
     {"stale_reads", (PyCFunction)coord_stale_reads, METH_NOARGS,
      "Return what gets have found since the last call: (key, size) of each key whose repair is "
      "delayed, and the age in ms of each write that an answer missed."},
@@ -259,6 +251,10 @@ static PyMemberDef coord_members[] = {
      "The number of requests in the backlog."},
     {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Coordinator, min_timeout_to_wait_s), 0,
      "The shortest time-out with which a quorum read waits for more than a majority of replies."},
+    {"has_timer", T_BOOL, offsetof(Coordinator, has_timer), 0,
+     "Whether Python will call `late_at` before a new request can be late."},
+    {"needs_timer", T_BOOL, offsetof(Coordinator, needs_timer), 0,
+     "Set to True whenever a request begins that can be late."},
     {"deletes", T_ULONGLONG, offsetof(Coordinator, deletes), READONLY,
      "The number of deletes among the keys that `stats` counts as puts."},
     {"time_offset_s", T_DOUBLE, offsetof(Coordinator, time_offset_s), 0,

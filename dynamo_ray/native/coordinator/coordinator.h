@@ -9,7 +9,8 @@
 #include "versions/merges.h"
 #include "timing.h"
 
-enum { MAX_COPIES = 8, MAX_SAMPLES = 64, MAX_MINT_KEYS = 64 };
+enum { MAX_COPIES = 8 };
+enum { ORDINARY, EXACT, KEY_KINDS }; /* each kind of keys has its own estimate of lateness */
 
 /* The route of a key: its healthy owners in order, and then the stand-ins for the other owners.
  * Keys with the same owners share a route. */
@@ -28,14 +29,22 @@ typedef struct {
     CallTable calls;
     unsigned long long last; /* id of the last call; valid while `is_open` */
     long long clock_ms;      /* the node's current time */
-    /* The node must start a mint within `start_s` seconds, and the reply counts as late after
-     * `late_s` seconds. core/coordination/speculation.py computes both. */
-    double start_s, late_s;
     bool is_open;
-    bool is_slow;   /* the slow path must choose another node to mint */
-    uint32_t mints; /* mints since the last report; `rtt_s` has the first latencies */
-    float rtt_s[MAX_SAMPLES];
+    double distance_s, replied_at;
+    struct {
+        bool is_slow;     /* another owner should be asked first */
+        uint32_t answers; /* to writes, since the last report */
+        double slowest_s; /* among those, less the time that is allowed for their size */
+    } writes[KEY_KINDS];
 } Peer;
+
+/* What core/coordination/speculation.py has decided for one kind of keys. */
+typedef struct {
+    double usual_s; /* see Lateness.usual_s */
+    bool has_budget;
+    PyObject *slow;    /* the ids of the slow nodes, which only Python reads; NULL if none */
+    uint64_t requests; /* that could have been hedged, since the last report */
+} Hedging;
 
 typedef struct Pending Pending;
 
@@ -69,6 +78,7 @@ struct Group {
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
     double replied_at; /* the time of the last reply */
+    double size_s;     /* the time that is allowed for the size of its last write */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
@@ -79,6 +89,7 @@ struct Group {
 struct Pending {
     Pending *prev, *next;
     PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
+    PyObject *slow;            /* Hedging.slow at the start of a write */
     InlineConnection *client;  /* set if it began inline; `handle` may then be NULL */
     uint64_t weight, wall_ms;  /* the weight is 0 for a small request that began inline */
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
@@ -144,6 +155,8 @@ static inline bool is_exact(const Pending *req) {
 
 static inline bool is_write(const Pending *req) { return is_put(req) || is_exact_write(req); }
 
+static inline int key_kind(const Pending *req) { return is_exact(req) ? EXACT : ORDINARY; }
+
 static inline Row *row_at(const Group *group, size_t index) {
     return &group->req->rows[group->rows[index]];
 }
@@ -195,6 +208,9 @@ typedef struct {
     double linger_s, now;
     uint64_t wall_ms;
     List open, fallback;
+    Hedging hedging[KEY_KINDS];
+    char has_timer;   /* Python will call `late_at` before a new request can be late */
+    char needs_timer; /* a request that can be late has begun since Python last cleared this */
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
@@ -217,6 +233,44 @@ extern PyTypeObject CoordinatorType;
 static inline bool is_for_callers(const Coordinator *coord) {
     return coord->serving.server != NULL && coord->serving.server->has_callers;
 }
+
+/* Return whether Python must run soon, to start the timer for late requests. */
+static inline bool lacks_timer(const Coordinator *coord) {
+    return coord->needs_timer && !coord->has_timer;
+}
+
+/* ---- hedging.c */
+
+/* Return the index in a route of the owner that gets a write first. */
+uint32_t first_owner(const Coordinator *coord, const Route *route, int kind);
+
+/* Put that owner first in the route of each group of a write. Returns false on error. */
+bool avoid_slow(Coordinator *coord, Pending *req);
+
+/* Begin to measure a group's mint, merges or exact writes. */
+void measure_write(Group *group);
+
+/* Begin to time a group's mint or exact writes. Returns the seconds after which they are late, or
+ * infinity if they cannot be hedged. */
+double time_write(Coordinator *coord, Group *group);
+
+/* Record the latency of the reply from the node at this index of a group's route. */
+void record_write(Coordinator *coord, const Group *group, uint32_t owner);
+
+/* Make sure that Python looks for late requests. */
+void request_timer(Coordinator *coord);
+
+/* Return whether a quorum read of exact keys waits because its first replies disagree. */
+static inline bool is_disputed(const Group *group) {
+    const Pending *req = group->req;
+    return req->kind == CLIENT_EXACT && group->replies >= req->quorum && !group->has_quorum;
+}
+
+/* Methods of the Python type. */
+PyObject *coord_set_hedging(Coordinator *coord, PyObject *args);
+PyObject *coord_late_at(Coordinator *coord, PyObject *unused);
+PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args);
+PyObject *coord_write_latencies(Coordinator *coord, PyObject *args);
 
 /* ---- peers.c */
 
@@ -334,7 +388,6 @@ void free_list(Coordinator *coord, List *list);
 /* Methods of the Python type. */
 PyObject *coord_fall_back(Coordinator *coord, PyObject *unused);
 PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args);
-PyObject *coord_fall_back_if_mint_late(Coordinator *coord, PyObject *args);
 
 /* ---- answers.c */
 

@@ -206,7 +206,7 @@ int answer_inline(Coordinator *coord, Pending *req) {
 
 static bool needs_python(const Coordinator *coord) {
     return coord->fallback.first != NULL || PyList_GET_SIZE(coord->answers) > 0 ||
-           coord->for_python.count;
+           coord->for_python.count || lacks_timer(coord);
 }
 
 static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {

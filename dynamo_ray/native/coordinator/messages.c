@@ -59,9 +59,9 @@ static void put_ttls(Buffer *out, const Group *group) {
 static bool send_mint(Coordinator *coord, Group *group) {
     Peer *peer = &coord->peers[group->route->nodes[0]];
     double left_s = group->req->deadline - coord->now;
-    /* Leave enough time to try another owner if this one is slow. */
-    bool has_next_owner = group->route->owners > 1 && group->count <= MAX_MINT_KEYS;
-    if (has_next_owner && peer->start_s < left_s) left_s = peer->start_s;
+    double late_s = time_write(coord, group);
+    /* A node that stalls then drops the put, instead of making a duplicate of the hedged one. */
+    if (coord->hedging[ORDINARY].has_budget && late_s < left_s) left_s = late_s;
     size_t start = begin_message(peer, group, 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);
@@ -81,6 +81,7 @@ bool send_merges(Coordinator *coord, Group *group) {
     const Route *route = group->route;
     double timeout_s = group->req->deadline - coord->now + coord->linger_s;
     Slice columns = {NULL, 0}; /* encoded for the first node, and copied for the others */
+    measure_write(group);
     for (uint32_t i = 1; i < route->copies; i++) {
         Peer *peer = &coord->peers[route->nodes[i]];
         Buffer *out = &peer->out;
@@ -107,6 +108,7 @@ static bool send_operate(Coordinator *coord, Group *group) {
     const uint8_t *kinds = req->exact.kinds.ptr;
     double until = req->deadline - Py_MIN(coord->exact_margin_s, (req->deadline - coord->now) / 4);
     bool has_level = false;
+    time_write(coord, group);
     for (size_t i = 0; i < group->count; i++) has_level |= kinds[group->rows[i]] == EXACT_RENEW;
     size_t start = begin_message(peer, group, 13 + has_level, OPERATE, until - coord->now);
     Buffer *out = &peer->out;

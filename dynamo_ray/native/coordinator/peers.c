@@ -39,14 +39,12 @@ bool flush_peers(Coordinator *coord) {
     return ok;
 }
 
-/* connect(index, connection or None, start_s, late_s, conn=None, is_slow=False): see Peer. */
+/* connect(index, connection or None, distance_s, conn=None): see Peer. */
 PyObject *coord_connect(Coordinator *coord, PyObject *args) {
     unsigned int pos;
     PyObject *connection, *conn = Py_None;
-    double start_s, late_s;
-    int is_slow = false;
-    if (!PyArg_ParseTuple(args, "IOdd|Op", &pos, &connection, &start_s, &late_s, &conn, &is_slow))
-        return NULL;
+    double distance_s;
+    if (!PyArg_ParseTuple(args, "IOd|O", &pos, &connection, &distance_s, &conn)) return NULL;
     if (pos >= 1 << 16)
         return PyErr_Format(PyExc_ValueError, "the connection index must be below 65536");
     if (pos >= coord->peer_count) {
@@ -64,9 +62,7 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
     Py_XSETREF(peer->conn, Py_IS_TYPE(conn, &InlineConnectionType)
                                ? (InlineConnection *)Py_NewRef(conn)
                                : NULL);
-    peer->start_s = start_s;
-    peer->late_s = late_s;
-    peer->is_slow = is_slow;
+    peer->distance_s = distance_s;
     Py_RETURN_NONE;
 }
 

@@ -39,6 +39,7 @@ void free_pending(Coordinator *coord, Pending *req) {
     }
     PyMem_Free(req->missed_ms.ptr);
     Py_XDECREF(req->handle);
+    Py_XDECREF(req->slow);
     Py_XDECREF(req->client);
     Py_DECREF(req->source);
     PyMem_Free(req);
@@ -54,7 +55,9 @@ void start_pending(Coordinator *coord, Pending *req) {
     coord->in_flight++;
     coord->unanswered++;
     list_append(&coord->open, req);
-    if (!send_all(coord, req)) fall_back(coord, req); /* out of memory: use the slow path */
+    if (avoid_slow(coord, req) && send_all(coord, req)) return;
+    PyErr_Clear();
+    fall_back(coord, req); /* out of memory: use the slow path */
 }
 
 PyObject *messages_of(const Pending *req) {
@@ -81,20 +84,9 @@ PyObject *coord_fall_back(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     Py_RETURN_NONE;
 }
 
-/* Return whether a mint is overdue at time `now`, so that another owner should be tried. */
-static bool is_mint_late(const Coordinator *coord, const Pending *req, double now) {
-    for (size_t g = 0; is_put(req) && g < req->group_count; g++) {
-        const Group *group = &req->groups[g];
-        if (group->replies || group->route->owners < 2 || group->count > MAX_MINT_KEYS) continue;
-        if (req->start_time + coord->peers[group->route->nodes[0]].late_s <= now) return true;
-    }
-    return false;
-}
-
-/* Return whether a quorum read of exact keys waits because its first replies disagree. */
-static bool is_disputed(const Pending *req) {
-    for (size_t g = 0; req->kind == CLIENT_EXACT && g < req->group_count; g++)
-        if (req->groups[g].replies >= req->quorum && !req->groups[g].has_quorum) return true;
+static bool has_disputed(const Pending *req) {
+    for (size_t g = 0; g < req->group_count; g++)
+        if (is_disputed(&req->groups[g])) return true;
     return false;
 }
 
@@ -105,21 +97,10 @@ PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args) {
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        bool is_late = req->deadline <= now + tick_s || is_disputed(req);
+        bool is_late = req->deadline <= now + tick_s || has_disputed(req);
         if (req->is_answered) is_late = req->answered_at + tick_s <= now;
         /* The slow path notes the stale copies of each group as soon as that is complete. */
         if (is_late || req->has_stale_copies) fall_back(coord, req);
-    }
-    Py_RETURN_NONE;
-}
-
-/* fall_back_if_mint_late(until) */
-PyObject *coord_fall_back_if_mint_late(Coordinator *coord, PyObject *args) {
-    double until;
-    if (!PyArg_ParseTuple(args, "d", &until)) return NULL;
-    for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
-        next = req->next;
-        if (is_mint_late(coord, req, until)) fall_back(coord, req);
     }
     Py_RETURN_NONE;
 }

@@ -31,11 +31,6 @@ static int on_minted(Coordinator *coord, Group *group, Reader *reader, Slice pay
     return save_reply(group, payload) ? 1 : -1;
 }
 
-static void record_mint_rtt(Coordinator *coord, Peer *peer, const Pending *req) {
-    if (peer->mints < MAX_SAMPLES) peer->rtt_s[peer->mints] = (float)(coord->now - req->start_time);
-    peer->mints++;
-}
-
 /* Finish a group that has all its replies. Returns false if the slow path must continue. */
 static bool complete(Coordinator *coord, Group *group) {
     Pending *req = group->req;
@@ -73,11 +68,10 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     /* Rule distinct-copies: each stand-in of a route replaces a different owner. */
     group->counted += call.owner < group->route->owners || !req->is_strict;
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
-    bool ok = true;
-    if (is_put(req) && call.owner == 0) {
-        record_mint_rtt(coord, peer, req);
-        ok = send_merges(coord, group);
-    }
+    peer->replied_at = coord->now;
+    if (is_write(req)) record_write(coord, group, call.owner);
+    if (is_disputed(group)) request_timer(coord);
+    bool ok = !is_put(req) || call.owner != 0 || send_merges(coord, group);
     if (ok && group->has_quorum && !had_quorum) ok = answer(coord, req);
     if (ok && group->replies == group->sent) ok = complete(coord, group);
     if (!ok) { /* the slow path continues the request, including this reply */

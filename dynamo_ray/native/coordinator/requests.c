@@ -78,8 +78,8 @@ Pending *prepare(Coordinator *coord) {
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];
         bool is_fast = quorum <= (puts && !request->is_strict ? route->copies : route->owners);
-        if (puts && coord->peers[route->nodes[0]].is_slow) return NULL;
-        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->owners); i++)
+        uint32_t first = writes ? first_owner(coord, route, puts ? ORDINARY : EXACT) : 0;
+        for (uint32_t i = first; is_fast && i < (writes ? first + 1 : route->owners); i++)
             is_fast = open_peer(coord, &coord->peers[route->nodes[i]]);
         if (!is_fast) return NULL;
     }

@@ -122,9 +122,10 @@ class EffectRunner:
 
     def _wake(self) -> None:
         self._wakes_at, self._timer = math.inf, None
-        now, silence_s = runtime.monotonic(), self._server.detector.silence_s
-        self.perform(
-            self.machine.on_wake(
-                now, self._server.time.wall_ms(), lambda node: silence_s(node, now)
-            )
-        )
+        now, wall_ms = runtime.monotonic(), self._server.time.wall_ms()
+        self.perform(self.machine.on_wake(now, wall_ms, partial(self._silence_s, now)))
+
+    def _silence_s(self, now: float, node: bytes) -> float:
+        peer = self._server.peers.get(node)
+        connection = None if peer is None else peer.connection
+        return math.inf if connection is None else now - connection.arrived_at

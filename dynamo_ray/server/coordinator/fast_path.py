@@ -48,10 +48,10 @@ from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics
 from dynamo_ray.server.coordinator.effects import EffectRunner
+from dynamo_ray.server.coordinator.late_requests import LateRequests
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.member import Member
 from dynamo_ray.wire.errors import FrameError
-from dynamo_ray.wire.tick_alignment import until_next_tick
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Coordinator, InlineConnection
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
-MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
 # A request that the inline server has not started by then gets the usual admission at the next
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
@@ -105,11 +104,11 @@ class CoordinatorFastPath:
         self._indexes: dict[bytes, int] = {}
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
-        self._slow: frozenset[bytes] = frozenset()  # as the C code knows them
         self._routing = server.coordinator.routing  # as the C code knows it
         self._has_routes = False
         self._is_draining = False
-        self._checking: asyncio.Task[None] | None = None
+        speculations = server.coordinator.speculation, server.exact_requests.speculation
+        self._late = LateRequests(compiled, *speculations, self._nodes, self.end)
         self._restarting: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
@@ -237,6 +236,7 @@ class CoordinatorFastPath:
         while self._admit_waiting(0.0):
             pass
         self._restart_backlog_if_idle()
+        self._late.start_timer()
 
     def _admit_waiting(self, before: float) -> bool:
         """Move one queued request from the C fast path to Python. Return whether one was moved.
@@ -283,6 +283,7 @@ class CoordinatorFastPath:
                     stop_if_invariant_failed(error)
                     _log.exception("unexpected error while finishing a fast-path request")
         self._restart_backlog_if_idle()
+        self._late.start_timer()
 
     def _fall_back(
         self,
@@ -292,13 +293,14 @@ class CoordinatorFastPath:
         is_answered: bool,
         messages: list[Message],
         payload: bytes | None,
+        slow: frozenset[bytes] | None,
     ) -> None:
         server, sent, message = self._server, self._sent_calls(messages), begun.message
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
         answer = server.answers.instrument(message, begun.began, begun.to)
-        begun = replace(begun, message=message, to=answer)
+        begun = replace(begun, message=message, to=answer, slow=slow or frozenset())
         admitting = server.admitting(begun.kind)
         admitting.machine.on_fallback(begun, is_answered)
         runner = server.exact if isinstance(message, ClientExact) else server.ordinary
@@ -377,31 +379,13 @@ class CoordinatorFastPath:
         tick_s = self._server.settings.times.tick_s
         if self._compiled.in_flight:
             self._compiled.fall_back_if_late(now, tick_s)
-            if self._checking is None:
-                self._compiled.fall_back_if_mint_late(now + tick_s)
             self.end()
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
-        speculation = self._server.coordinator.speculation
-        for index, count, took_s in self._compiled.mint_latencies():
-            speculation.on_latencies(self._nodes[index], count, took_s)
-            self._connect(index)
-        if speculation.is_quick and self._checking is None:
-            self._checking = self._server.spawn(self._check_mints())
+        self._late.collect(now)
 
-    async def _check_mints(self) -> None:
-        try:
-            while self._server.coordinator.speculation.is_quick:
-                if self._compiled.in_flight:
-                    self._compiled.fall_back_if_mint_late(runtime.monotonic() + MINT_CHECK_S)
-                    self.end()
-                await asyncio.sleep(until_next_tick(MINT_CHECK_S))
-        finally:
-            self._checking = None
-
-    def update_patience(self, node: bytes) -> None:
-        """Update the C fast path's timeout after which a put to `node` is sent to another node."""
+    def update_distance(self, node: bytes) -> None:
         if node in self._indexes:
             self._connect(self._indexes[node])
 
@@ -411,10 +395,7 @@ class CoordinatorFastPath:
     def _update_routes(self) -> None:
         if not self._has_routes:
             self._load_routes()
-        if (slow := self._server.coordinator.speculation.slow) is not self._slow:
-            changed, self._slow = slow ^ self._slow, slow
-            for node in changed:
-                self.update_patience(node)
+        self._late.update()
 
     def _load_routes(self) -> None:
         server, compiled = self._server, self._compiled
@@ -442,9 +423,9 @@ class CoordinatorFastPath:
 
     def _connect(self, index: int) -> None:
         node, connection = self._nodes[index], self._connections[index]
-        start_s, late_s = self._server.coordinator.speculation.patience_s(node)
+        distance_s = self._server.coordinator.speculation.lateness.distance_s(node)
         inline = None if connection is None else connection.inline
-        self._compiled.connect(index, connection, start_s, late_s, inline, node in self._slow)
+        self._compiled.connect(index, connection, distance_s, inline)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
         """Encode a partition's preference list for the C code (native/coordinator/peers.c)."""

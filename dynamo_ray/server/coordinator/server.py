@@ -74,6 +74,7 @@ class CoordinatorServer(SlowPath):
         routing = RoutingContext(self.ring, settings, contexts)
         self.coordinator = Coordinator(routing)
         self.exact_requests = ExactRequests(routing)
+        self._speculations = self.coordinator.speculation, self.exact_requests.speculation
         # Each mint is followed by N-1 merges. So mints may fill only 1/N of a send queue, which
         # leaves space for the remaining messages of the requests in flight.
         self.ordinary = EffectRunner(
@@ -211,11 +212,12 @@ class CoordinatorServer(SlowPath):
 
     def _on_heard(self, node: bytes, at: float) -> None:
         super()._on_heard(node, at)
-        speculation, peer = self.coordinator.speculation, self.peers.get(node)
-        if speculation.is_quick and peer is not None and (took_s := peer.round_trip_s) is not None:
-            speculation.on_round_trip(node, took_s)
-            if self._fast_path is not None:
-                self._fast_path.update_patience(node)
+        took_s = self.peers[node].round_trip_s if node in self.peers else None
+        for speculation in self._speculations:
+            speculation.lateness.on_heard(node, at)
+            is_nearer = took_s is not None and speculation.lateness.on_round_trip(node, took_s)
+            if is_nearer and self._fast_path is not None:
+                self._fast_path.update_distance(node)
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
         self._reset_fast_path()
@@ -300,12 +302,19 @@ class CoordinatorServer(SlowPath):
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
         known["skipped"] = sorted(map(self._name, self.coordinator.skipped.owners))
-        known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
+        known["slow_s"] = self._slow_s()
+        known["slow"] = sorted(known["slow_s"])
         if published_configs(self.connected_nodes()) - {config_bits(self.config.revision)}:
             known["advice"].append(MIXED_SETTINGS)
         for service in self.add_ons:
             known |= service.status()
         return known | self.extra_status()
+
+    def _slow_s(self) -> dict[str, float]:
+        """Return for how long this coordinator has avoided each slow node, by name."""
+        now = runtime.monotonic()
+        pairs = [pair for one in self._speculations for pair in one.lateness.slow_s(now).items()]
+        return {self._name(node): round(slow_s, 1) for node, slow_s in sorted(pairs)}
 
     def metrics(self) -> dict[str, Rows]:
         machine = self.coordinator
@@ -318,7 +327,7 @@ class CoordinatorServer(SlowPath):
             **dict(pair for one in self.add_ons for pair in one.metrics().items()),
             "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
-            "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
+            "dynamo_speculative_mints_total": [[sum(one.speculated for one in self._speculations)]],
         }
 
     def _check_level(self) -> None:

@@ -52,7 +52,6 @@ class Coordinators:
     def __init__(self, *some: Any) -> None:
         self.channels = Channels({f"c{at}": one for at, one in enumerate(some)}, None, 0)
         self.ordered = self.channels.ordered
-        self.slowest_round_trip_s = self.channels.slowest_round_trip_s
         self.begun = self.ended = lambda: None
         self.mark_failed = self.mark_silent = lambda *_: None
 

@@ -40,14 +40,14 @@ def test_client_selects_the_zone_whose_coordinator_has_the_shortest_round_trip()
     for now in range(6):
         near, far, _ = client.choose(now)
         for name in near + far:
-            client.on_round_trip(name, 0.001 if name == "c7" else 0.04, now)
+            client.on_round_trip(name, 0.001 if name == "c7" else 0.04)
     assert client.zone == "z7"
 
 
 def test_zone_of_a_client_follows_its_address_rather_than_ping_times():
     client = client_of(coordinators(6), "h1")
-    client.on_round_trip("c0", 0.0001, 0)
-    client.on_round_trip("c1", 0.01, 0)
+    client.on_round_trip("c0", 0.0001)
+    client.on_round_trip("c1", 0.01)
     assert sorted(client.choose(0).near) == ["c1", "c4"]
 
 
@@ -72,13 +72,6 @@ def test_client_connects_to_more_coordinators_only_while_its_request_rate_is_hig
     assert client.on_operations(BUSY_RATE * 10, 2000)
     assert len(client.choose(2000).extra) == 10
     assert client.choose(2000 + KEEP_S).extra == []
-
-
-def test_one_slow_ping_fades_from_the_round_trip_estimate_over_time():
-    client = client_of(coordinators(3))
-    client.on_round_trip("c0", 0.1, 0)
-    client.on_round_trip("c0", 0.001, 1)
-    assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
 def test_locality_routing_is_off_if_all_coordinators_share_a_host_or_one_reports_no_host():

@@ -9,14 +9,8 @@ import pytest
 
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
 from dynamo_ray.core.coordination.rerouting import TRIES
-from dynamo_ray.core.coordination.speculation import (
-    BUDGET_RATIO,
-    BURST,
-    DEFAULT_P99_S,
-    MAX_KEYS,
-    MIN_REPLY_S,
-    MIN_WAIT_S,
-)
+from dynamo_ray.core.coordination.speculation import BURST
+from dynamo_ray.core.lateness import FIRST_LATE_S, FIRST_SLOW_S, MAX_KEYS
 from dynamo_ray.core.membership.ring import Ring, claim, partition_of
 from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import (
@@ -275,54 +269,56 @@ def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
     assert len(merges) == 3, "the minter also learns of the possible second mint"
 
 
-BEGIN_S = 2 * DEFAULT_P99_S
-LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
+LATE_S = FIRST_LATE_S + 0.001
 
 
-def test_put_gives_the_last_owner_all_remaining_time_and_earlier_owners_a_short_timeout() -> None:
+def test_owner_that_drops_a_put_before_it_is_hedged_is_asked_again_with_all_remaining_time() -> (
+    None
+):
+    """Another minter would enlarge the key's clock."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
-    assert mint.timeout_s == BEGIN_S
-    (second,) = reply(at, mint, Refused(Code.EXPIRED))
-    (third,) = reply(at, second, Refused(Code.EXPIRED))
-    assert [second.node, third.node] == list(OWNERS[1:])
-    assert second.timeout_s == BEGIN_S
+    assert mint.timeout_s == pytest.approx(FIRST_LATE_S, abs=0.001)
+    (again,) = reply(at, mint, Refused(Code.EXPIRED))
+    assert (again.node, again.message, again.timeout_s) == (mint.node, mint.message, 0.9)
+    (second,) = reply(at, again, Refused(Code.EXPIRED))
+    assert second.node == OWNERS[1] and second.timeout_s < 0.5
+    (third,) = reply(at, second, Refused(Code.NOT_READY))
     assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
 
 
 def test_slow_write_is_hedged_at_the_next_owner_which_later_puts_then_prefer() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
-    assert at.wakes_at() is not None and at.on_wake(BEGIN_S, WALL, never_heard) == []
-    (again,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert at.on_wake(mint.timeout_s - 0.001, WALL, never_heard) == []
+    (again,) = at.on_wake(LATE_S, WALL, lambda node: 0.0)  # pings do not excuse a slow disk
     assert again.node == OWNERS[1] and again.message.put_ids == mint.message.put_ids
+    assert again.message.again and not mint.message.again
+    assert reply(at, mint, Refused(Code.EXPIRED), now=LATE_S) == []
+    merges = reply(at, again, MINTED, now=LATE_S)
+    assert {merge.node for merge in merges} == {OWNERS[0], OWNERS[2]}
     (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
     assert other.node == OWNERS[1]
-    assert again.message.again and not mint.message.again
-    merges = reply(at, again, MINTED, now=LATE_S)
-    assert {merge.node for merge in merges} == set(OWNERS)
-    assert reply(at, mint, Refused(Code.EXPIRED), now=1.0) == []
-    (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
-    assert other.node == OWNERS[1], "the slow owner has not persisted anything yet"
-    reply(at, next(m for m in merges if m.node == OWNERS[0]), Merged(), now=1.0)
-    (other,) = ask(at, put_of(keys=[b"k"]), now=1.1)
+    at.on_tick(LATE_S + FIRST_SLOW_S + 0.001, WALL)
+    (other,) = ask(at, put_of(keys=[b"k"]), now=1.0)
     assert other.node == OWNERS[0]
-
-
-def test_slow_write_is_not_hedged_if_its_node_has_sent_other_messages_since() -> None:
-    """The node has already started or dropped the mint, and a retry could add a second version."""
-    at = coordinator()
-    ask(at, put_of(keys=[b"k"]))
-    assert at.on_wake(LATE_S, WALL, lambda node: LATE_S - MIN_WAIT_S - 0.01) == []
-    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard)
 
 
 def test_number_of_hedged_writes_is_limited() -> None:
     at = coordinator()
-    for _ in range(200):
+    for _ in range(BURST + 20):
         ask(at, put_of(keys=[b"k"]))
-    assert BURST <= len(at.on_wake(LATE_S, WALL, never_heard)) < BURST * (1 + 2 * BUDGET_RATIO)
-    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard) == []
+    assert len(at.on_wake(LATE_S, WALL, never_heard)) == BURST
+    assert at.on_wake(at.wakes_at(), WALL, never_heard) == []
+
+
+def test_owners_may_no_longer_drop_puts_once_dropped_ones_have_used_up_the_budget() -> None:
+    at = coordinator()
+    for _ in range(BURST):
+        (mint,) = ask(at, put_of(keys=[b"k"]))
+        assert mint.timeout_s < 1.0
+        reply(at, mint, Refused(Code.EXPIRED), now=0.0)
+    assert [mint.timeout_s for mint in ask(at, put_of(keys=[b"k"]))] == [1.0]
 
 
 def test_large_batch_of_puts_is_not_hedged() -> None:

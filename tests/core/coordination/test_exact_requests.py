@@ -9,6 +9,7 @@ import pytest
 
 from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import PAUSE_S, ExactRequests
+from dynamo_ray.core.lateness import FIRST_LATE_S
 from dynamo_ray.core.membership.ring import claim, partition_of
 from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.encoding import TOO_OLD
@@ -164,7 +165,7 @@ def test_retry_backoff_grows_each_time_all_owners_have_refused_a_request() -> No
     at = Coordinating()
     for pause_s, first in ((PAUSE_S, 1), (2 * PAUSE_S, 4)):
         for call in range(first, first + 3):
-            assert at.requests.wakes_at() is None
+            assert at.requests.wakes_at() != pytest.approx(0.1 + pause_s)
             at.reply(call, CLOSED)
         assert at.requests.wakes_at() == pytest.approx(0.1 + pause_s)
         assert at.requests.on_wake(0.1, WALL, never_heard) == []
@@ -314,3 +315,23 @@ def test_reply_to_failed_conditional_writes_omits_the_current_values_if_too_larg
         at = Coordinating(replace(put_of(KEY, KEY), values=[b"v", b"v"]), batch_bytes=most)
         (answer,) = at.reply(1, ExactDone([Outcome.REFUSED] * 2, [4, 4], held, [0, 0]))
         assert (answer.message.versions, answer.message.values) == ([4, 4], values)
+
+
+LATE_S = FIRST_LATE_S + 0.001
+
+
+def test_write_is_hedged_as_a_possible_duplicate_if_its_owner_is_late_and_silent() -> None:
+    at = Coordinating()
+    assert at.requests.on_wake(LATE_S, WALL, never_heard) == [to_node(B, 2, True, LATE_S)]
+    assert at.reply(1, REFUSED, LATE_S) == [], "the condition may still hold at the second owner"
+    assert at.reply(2, DONE, LATE_S) == to_client(outcomes=[Outcome.DONE], versions=[5], clock=7)
+    (later,) = at.requests.on_request("client", PUT, 1.0, LATE_S, WALL)
+    assert later.node == B and not later.message.again
+
+
+def test_write_is_not_hedged_while_its_owner_answers_other_calls() -> None:
+    """It may be waiting for a contended key, for which a second proposer would compete."""
+    at = Coordinating()
+    assert at.requests.on_wake(LATE_S, WALL, lambda node: 0.01) == []
+    (hedged,) = at.requests.on_wake(at.requests.wakes_at(), WALL, never_heard)
+    assert hedged.node == B

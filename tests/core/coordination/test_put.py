@@ -139,11 +139,11 @@ def test_hedged_put_that_created_two_versions_replicates_both_and_returns_a_cont
 def test_slow_write_is_hedged_at_the_next_owner_and_its_late_reply_still_counts() -> None:
     put = new_put()
     put.start()
-    assert put.has_next_owner
+    assert put.may_drop(A)
     assert put.on_late(A) == [Send(B, AGAIN)]
     assert put.on_late(A) == [], "B is already minting"
     assert put.on_late(B) == [Send(C, AGAIN)]
-    assert not put.has_next_owner
+    assert not put.may_drop(C)
     assert put.on_late(C) == [], "a stand-in is no better than a slow owner"
     spread = [Send(node, MARKED_MERGE) for node in (A, B, C)]
     assert put.on_minted(A, MINTED) == spread, "A needs the mark too"
@@ -292,6 +292,8 @@ def test_put_that_all_owners_refuse_fails_as_overloaded_if_any_of_them_was_overl
         put.start()
         for node, (why, words) in zip((A, B, C), refusals, strict=True):
             out = put.on_refused(node, why, MINT, words)
+            if out == [Send(node, MINT)]:  # it has dropped the put, and gets a second chance
+                out = put.on_refused(node, why, MINT, words)
         assert out == [ended(Code.OVERLOADED, text=told)]
         assert put.closed and put.on_minted(A, MINTED) == []
 

@@ -1,0 +1,64 @@
+"""Decides when a client sends a small request to a second coordinator, and which ones it avoids.
+
+A late answer may be the nodes' fault, so the client first pings the coordinator, and hedges only if
+that ping is late too. Times are monotonic, in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterable
+from typing import Generic, TypeVar
+
+from dynamo_ray.core.lateness import MIN_LATE_S, HedgeBudget, Lateness
+
+BURST = 64
+
+C = TypeVar("C", bound=Hashable)  # what identifies a coordinator
+
+
+class Hedging(Generic[C]):
+    def __init__(self) -> None:
+        self._answers = Lateness[C]()
+        self._pings = Lateness[C]()  # unlike answers, they do not wait for distant nodes or disks
+        self._budget = HedgeBudget(BURST)
+
+    def ping_after_s(self, coordinator: C, size: int = 0) -> float:
+        """Return how long to wait for the answer to a request of `size` bytes before a ping."""
+        return self._answers.late_s(coordinator, size) - MIN_LATE_S / 2  # a ping is cheap
+
+    def hedge_after_s(self, coordinator: C) -> float:
+        """Return how long to wait for the answer to that ping."""
+        return min(self._pings.late_s(coordinator), self._answers.late_s(coordinator))
+
+    def slow(self, now: float) -> frozenset[C]:
+        """Return the coordinators to avoid, even if they answer pings again."""
+        self._answers.on_tick(now)
+        return self._answers.slow
+
+    def on_answers(
+        self, coordinator: C, count: int, slowest_s: float, now: float, size: int = 0
+    ) -> None:
+        self._budget.requests += count
+        self._answers.on_answer(coordinator, slowest_s, now, size)
+
+    def on_ping(self, coordinator: C, took_s: float, now: float) -> None:
+        self._answers.on_heard(coordinator, now)
+        self._answers.on_round_trip(coordinator, took_s)
+        self._pings.on_round_trip(coordinator, took_s)
+        self._pings.on_answer(coordinator, took_s, now)
+
+    def try_hedge(self, late: C, healthy: Iterable[C], now: float) -> bool:
+        """Return whether a request may be sent to another coordinator, and count it if so."""
+        distance_s = self._answers.distance_s
+        others_s = [distance_s(one) for one in healthy if one != late]
+        self._budget.on_tick(now)
+        if not others_s or self._budget.left < 1:
+            return False
+        self._budget.spend()
+        if min(others_s) < distance_s(late) + MIN_LATE_S:  # or avoiding it would cost more
+            self._answers.on_late(late, now)
+        return True
+
+    def forget(self, coordinators: Collection[C]) -> None:
+        for lateness in self._answers, self._pings:
+            lateness.forget(coordinators)

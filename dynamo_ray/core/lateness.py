@@ -1,0 +1,158 @@
+"""When a member's answer is late, which members are slow, and how many requests may be hedged.
+
+Clients judge coordinators with this, and coordinators judge nodes. Times are monotonic, in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass
+from math import inf
+from statistics import median_low
+from typing import Generic, TypeVar
+
+MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
+FIRST_LATE_S = 0.1  # until any member has answered
+MAX_LATE_S = 1.0
+FACTOR = 2  # an answer is late at this multiple of the usual peak
+# A peak fades only while answers arrive, or it would be forgotten between two rare requests.
+FADE, FADE_EVERY_S = 0.93, 0.1
+COMPARED, RECENT_S = 9, 5.0  # the usual peak is that of the members that have answered last
+LATE_S_PER_BYTE = 1e-7
+MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
+# A member is avoided briefly at first, and twice as long if it is late again soon after that.
+FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
+BUDGET_RATIO = 0.05
+# A hedge costs many times as much as a request that C code serves, so the ratio is not enough.
+MIN_HEDGES_PER_S, MAX_HEDGES_PER_S = 1.0, 50.0
+
+M = TypeVar("M", bound=Hashable)
+
+
+@dataclass(slots=True)
+class _Peak:
+    """A member's slowest recent answer, less its distance."""
+
+    took_s: float
+    faded_at: float
+
+
+@dataclass(slots=True)
+class _SlowPeriod:
+    since: float
+    late_at: float
+    length_s: float
+    is_silent: bool = True
+
+
+class Lateness(Generic[M]):
+    """Estimates how long an answer may take, and keeps track of the members that were late.
+
+    The estimate follows the median member. A member's own latency would learn its slowness, and a
+    constant would find every member late on an overloaded machine.
+    """
+
+    def __init__(self) -> None:
+        self.slow: frozenset[M] = frozenset()
+        """The members that were late recently, and should be asked last."""
+        self._usual_s: float | None = FIRST_LATE_S
+        self._distances_s: dict[M, float] = {}
+        self._peaks: dict[M, _Peak] = {}  # in the order of their last answers
+        self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
+
+    @property
+    def usual_s(self) -> float:
+        """The time after which a small request to a member at no distance is late."""
+        if self._usual_s is None:
+            since = max(one.faded_at for one in self._peaks.values()) - RECENT_S
+            peak_s = median_low(
+                [one.took_s for one in self._peaks.values() if one.faded_at >= since]
+            )
+            self._usual_s = max(MIN_LATE_S, FACTOR * peak_s)
+        return self._usual_s
+
+    def distance_s(self, member: M) -> float:
+        """Return the quickest round trip to `member`, or 0 if none is known."""
+        return self._distances_s.get(member, 0.0)
+
+    def late_s(self, member: M, size: int = 0) -> float:
+        """Return the time after which a request of `size` bytes to `member` is late."""
+        return self.usual_s + self.distance_s(member) + size * LATE_S_PER_BYTE
+
+    def slow_s(self, now: float) -> dict[M, float]:
+        """Return for how long each slow member has been slow."""
+        return {
+            one: now - period.since for one, period in self._periods.items() if one in self.slow
+        }
+
+    def on_round_trip(self, member: M, took_s: float) -> bool:
+        """Record a ping's duration. Return whether the member's distance has changed."""
+        is_quickest = took_s < self._distances_s.get(member, inf)
+        if is_quickest:
+            self._distances_s[member] = took_s
+        return is_quickest
+
+    def on_answer(self, member: M, took_s: float, now: float, size: int = 0) -> None:
+        """Record a request's latency, or the highest of several."""
+        if member in self.slow:
+            period = self._periods[member]
+            period.is_silent = False
+            if took_s > self.late_s(member, size):
+                period.late_at = max(period.late_at, now)
+        took_s = min(MAX_LATE_S / FACTOR, took_s - self.distance_s(member) - size * LATE_S_PER_BYTE)
+        self._peaks[member] = peak = self._peaks.pop(member, None) or _Peak(-inf, now)
+        if len(self._peaks) > COMPARED:
+            del self._peaks[next(iter(self._peaks))]
+        if now >= peak.faded_at + FADE_EVERY_S:
+            peak.took_s, peak.faded_at, self._usual_s = FADE * peak.took_s, now, None
+        if took_s > peak.took_s:
+            peak.took_s, self._usual_s = took_s, None
+
+    def on_late(self, member: M, now: float) -> None:
+        """Count `member` as slow, at least until it is heard from."""
+        period = self._periods.get(member)
+        if period is not None and member in self.slow:
+            period.late_at = now
+            return
+        is_again = period is not None and now < period.late_at + period.length_s + MAX_SLOW_S
+        length_s = min(MAX_SLOW_S, 2 * period.length_s) if period and is_again else FIRST_SLOW_S
+        self._periods[member] = _SlowPeriod(now, now, length_s)
+        self.slow |= {member}
+
+    def on_heard(self, member: M, at: float) -> None:
+        if member in self.slow and at > (period := self._periods[member]).late_at:
+            period.is_silent = False
+
+    def on_tick(self, now: float) -> None:
+        for member in self.slow:
+            period = self._periods[member]
+            if not period.is_silent and now >= period.late_at + period.length_s:
+                self.slow -= {member}
+
+    def forget(self, members: Iterable[M]) -> None:
+        """Drop what is known about members that are down or gone. They may return elsewhere."""
+        for member in members:
+            self._distances_s.pop(member, None)
+            if self._periods.pop(member, None) and member in self.slow:
+                self.slow -= {member}
+
+
+class HedgeBudget:
+    """Limits hedging, which adds load just when overload makes answers late."""
+
+    def __init__(self, burst: int) -> None:
+        self.left = float(burst)
+        """How many requests may be hedged now."""
+        self.requests = 0
+        """The requests since the last tick. The owner adds to this."""
+        self._burst = burst
+        self._ticked_at = inf
+
+    def spend(self, count: int = 1) -> None:
+        self.left = max(-self._burst, self.left - count)
+
+    def on_tick(self, now: float) -> None:
+        passed_s, earned = max(0.0, now - self._ticked_at), BUDGET_RATIO * self.requests
+        earned = min(max(earned, MIN_HEDGES_PER_S * passed_s), MAX_HEDGES_PER_S * passed_s)
+        self.left = min(self._burst, self.left + earned)
+        self.requests, self._ticked_at = 0, now

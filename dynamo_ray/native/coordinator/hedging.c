@@ -1,0 +1,149 @@
+/* Avoids slow nodes, measures writes, and finds the requests that are late.
+ *
+ * core/lateness.py decides what is late and who is slow, and the slow path does the hedging.
+ * server/coordinator/late_requests.py connects the two. */
+#include "coordinator/coordinator.h"
+
+uint32_t first_owner(const Coordinator *coord, const Route *route, int kind) {
+    for (uint32_t i = 0; i < route->owners; i++)
+        if (!coord->peers[route->nodes[i]].writes[kind].is_slow) return i;
+    return 0;
+}
+
+bool avoid_slow(Coordinator *coord, Pending *req) {
+    req->slow = is_write(req) ? Py_XNewRef(coord->hedging[key_kind(req)].slow) : NULL;
+    for (size_t g = 0; req->slow != NULL && g < req->group_count; g++) {
+        Group *group = &req->groups[g];
+        uint32_t first = first_owner(coord, group->route, key_kind(req));
+        if (first == 0) continue;
+        Route *route = allocate_for(req, sizeof *route);
+        if (route == NULL) return false;
+        *route = *group->route;
+        route->nodes[0] = group->route->nodes[first];
+        memcpy(route->nodes + 1, group->route->nodes, first * sizeof *route->nodes);
+        group->route = route;
+    }
+    return true;
+}
+
+void measure_write(Group *group) {
+    size_t size = 0;
+    for (size_t i = 0; i < group->count && i < MAX_HEDGED_KEYS; i++)
+        size += KEY_COST + row_at(group, i)->value.size;
+    group->size_s = (double)size * LATE_S_PER_BYTE;
+}
+
+void request_timer(Coordinator *coord) {
+    /* A caller's thread has a time limit of its own, after which it wakes the event loop. */
+    if (!is_for_callers(coord)) coord->needs_timer = true;
+}
+
+static bool may_hedge(const Group *group) {
+    return group->route->owners > 1 && group->count <= MAX_HEDGED_KEYS;
+}
+
+static double late_s(const Coordinator *coord, const Group *group, uint32_t owner) {
+    return coord->hedging[key_kind(group->req)].usual_s +
+           coord->peers[group->route->nodes[owner]].distance_s + group->size_s;
+}
+
+double time_write(Coordinator *coord, Group *group) {
+    measure_write(group);
+    if (!may_hedge(group)) return INFINITY;
+    coord->hedging[key_kind(group->req)].requests++;
+    request_timer(coord);
+    return late_s(coord, group, 0);
+}
+
+void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
+    if (group->count > MAX_HEDGED_KEYS) return;
+    Peer *peer = &coord->peers[group->route->nodes[owner]];
+    int kind = key_kind(group->req);
+    double sent_at = owner == 0 ? group->req->start_time : group->messages[0].replied_at;
+    double took_s = coord->now - sent_at - group->size_s;
+    if (peer->writes[kind].answers++ == 0 || took_s > peer->writes[kind].slowest_s)
+        peer->writes[kind].slowest_s = took_s;
+}
+
+/* Return when the slow path would hedge a group, or infinity. */
+static double group_late_at(const Coordinator *coord, const Group *group) {
+    const Pending *req = group->req;
+    double at = INFINITY;
+    for (uint32_t i = 0; is_disputed(group) && i < group->sent; i++)
+        if (group->messages[i].replied_at == 0)
+            at = fmin(at, group->replied_at + late_s(coord, group, i));
+    if (!is_write(req) || group->replies || !may_hedge(group)) return at;
+    at = req->start_time + late_s(coord, group, 0);
+    if (is_put(req)) return at;
+    double replied_at = coord->peers[group->route->nodes[0]].replied_at;
+    return fmax(at, replied_at + late_s(coord, group, 0) - group->size_s);
+}
+
+static double late_at(const Coordinator *coord, const Pending *req) {
+    double at = INFINITY;
+    for (size_t g = 0; !req->is_answered && g < req->group_count; g++)
+        at = fmin(at, group_late_at(coord, &req->groups[g]));
+    return at;
+}
+
+PyObject *coord_late_at(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    double at = INFINITY;
+    for (const Pending *req = coord->open.first; req != NULL; req = req->next)
+        at = fmin(at, late_at(coord, req));
+    return PyFloat_FromDouble(at);
+}
+
+/* fall_back_to_hedge(is_exact, now, most): the oldest requests go first. */
+PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
+    int kind;
+    double now;
+    long most, count = 0;
+    if (!PyArg_ParseTuple(args, "pdl", &kind, &now, &most)) return NULL;
+    for (Pending *req = coord->open.first, *next; req != NULL && count < most; req = next) {
+        next = req->next;
+        if (key_kind(req) != kind || late_at(coord, req) > now) continue;
+        fall_back(coord, req);
+        count++;
+    }
+    return PyLong_FromLong(count);
+}
+
+/* set_hedging(is_exact, usual_s, has_budget, ids of the slow nodes, their connection indexes) */
+PyObject *coord_set_hedging(Coordinator *coord, PyObject *args) {
+    int kind, has_budget;
+    double usual_s;
+    PyObject *slow, *indexes;
+    if (!PyArg_ParseTuple(args, "pdpO!O!", &kind, &usual_s, &has_budget, &PyFrozenSet_Type, &slow,
+                          &PyTuple_Type, &indexes))
+        return NULL;
+    Hedging *hedging = &coord->hedging[kind];
+    hedging->usual_s = usual_s;
+    hedging->has_budget = has_budget;
+    Py_XSETREF(hedging->slow, PyTuple_GET_SIZE(indexes) ? Py_NewRef(slow) : NULL);
+    for (size_t i = 0; i < coord->peer_count; i++) coord->peers[i].writes[kind].is_slow = false;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(indexes); i++) {
+        size_t index = PyLong_AsSize_t(PyTuple_GET_ITEM(indexes, i));
+        if (PyErr_Occurred()) return NULL;
+        if (index >= coord->peer_count)
+            return PyErr_Format(PyExc_IndexError, "a slow node has an unknown connection index");
+        coord->peers[index].writes[kind].is_slow = true;
+    }
+    Py_RETURN_NONE;
+}
+
+/* write_latencies(is_exact) */
+PyObject *coord_write_latencies(Coordinator *coord, PyObject *args) {
+    int kind;
+    if (!PyArg_ParseTuple(args, "p", &kind)) return NULL;
+    PyObject *latencies = PyList_New(0);
+    for (size_t i = 0; latencies != NULL && i < coord->peer_count; i++) {
+        Peer *peer = &coord->peers[i];
+        if (peer->writes[kind].answers == 0) continue;
+        peer->writes[kind].answers = 0;
+        PyObject *entry = Py_BuildValue("nd", (Py_ssize_t)i, peer->writes[kind].slowest_s);
+        if (!append_new(latencies, entry)) Py_CLEAR(latencies);
+    }
+    unsigned long long requests = coord->hedging[kind].requests;
+    coord->hedging[kind].requests = 0;
+    return latencies == NULL ? NULL : Py_BuildValue("KN", requests, latencies);
+}

@@ -1,0 +1,89 @@
+"""Finds late requests on a coordinator's fast path, and passes them to Python for hedging.
+
+The C code has no timers. One timer here serves all its requests, and runs only while there are any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import TYPE_CHECKING
+
+from dynamo_ray.core.coordination.speculation import Speculation
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import Coordinator
+
+
+class LateRequests:
+    """`nodes` lists the C code's nodes by index, and `end` performs the fallbacks that are due."""
+
+    def __init__(
+        self,
+        compiled: Coordinator,
+        ordinary: Speculation,
+        exact: Speculation,
+        nodes: Sequence[bytes],
+        end: Callable[[], None],
+    ) -> None:
+        self._compiled, self._nodes, self._end = compiled, nodes, end
+        self._kinds = (False, ordinary), (True, exact)
+        self._told: list[object] = [None, None]
+
+    def update(self) -> None:
+        """Tell the C code what is late, and which nodes are slow."""
+        for is_exact, one in self._kinds:
+            told = one.lateness.usual_s, one.has_budget, one.slow, len(self._nodes)
+            if told != self._told[is_exact]:
+                self._told[is_exact] = told
+                nodes = enumerate(self._nodes if one.slow else ())
+                indexes = tuple(index for index, node in nodes if node in one.slow)
+                self._compiled.set_hedging(is_exact, *told[:3], indexes)
+
+    def collect(self, now: float) -> None:
+        """Pass the latencies that the C code has measured to the estimates."""
+        for is_exact, one in self._kinds:
+            requests, latencies = self._compiled.write_latencies(is_exact)
+            one.budget.requests += requests
+            for index, took_s in latencies:
+                one.lateness.on_answer(self._nodes[index], took_s, now)
+
+    def start_timer(self) -> None:
+        """Start the timer, unless it is running or no request can be late."""
+        compiled = self._compiled
+        if not compiled.has_timer and (compiled.needs_timer or compiled.unanswered):
+            self._set_timer(compiled.late_at(), runtime.monotonic())
+
+    def _set_timer(self, late_at: float, now: float) -> None:
+        compiled = self._compiled
+        # Under steady load the timer keeps running, because each start ends inline serving.
+        compiled.has_timer = compiled.needs_timer or late_at < inf
+        compiled.needs_timer = False
+        if compiled.has_timer:
+            usual_s = min(one.lateness.usual_s for _, one in self._kinds)
+            wait_s = min(usual_s, max(0.0, late_at - now))
+            asyncio.get_running_loop().call_later(wait_s, self._on_timer, now + wait_s)
+
+    def _on_timer(self, due: float) -> None:
+        now = runtime.monotonic()
+        late_at = self._compiled.late_at()
+        try:
+            if late_at <= now:
+                self._fall_back(now, now - due)
+                late_at = self._compiled.late_at()
+            if late_at <= now:  # the budget or this process's own stall has held some back
+                late_at = now + min(one.max_lag_s for _, one in self._kinds)
+        finally:
+            self._set_timer(late_at, runtime.monotonic())
+
+    def _fall_back(self, now: float, lag_s: float) -> None:
+        self.collect(now)  # if all nodes have become slower, nothing is late
+        self.update()
+        for is_exact, one in self._kinds:
+            if lag_s <= one.max_lag_s:
+                # A fallback is costly even if the answer arrives before the hedge, so both count.
+                most = int(one.budget.left / 2)
+                one.budget.spend(self._compiled.fall_back_to_hedge(is_exact, now, most))
+        self._end()

@@ -1,0 +1,37 @@
+"""Tests of when a client sends a request to a second coordinator, and which ones it then avoids."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.client.hedging import BURST, Hedging
+from dynamo_ray.core.lateness import MIN_LATE_S
+
+
+def client_at(answer_s=0.001, **distances_s):
+    hedging = Hedging()
+    for name, distance_s in distances_s.items():
+        hedging.on_ping(name, distance_s, 0.0)
+        hedging.on_answers(name, 1, distance_s + answer_s, 0.0)
+    return hedging
+
+
+def test_distant_nodes_delay_the_ping_but_not_the_hedge_after_it():
+    hedging = client_at(0.04, a=0.0, b=0.0)
+    assert hedging.ping_after_s("a") > 0.06 and hedging.hedge_after_s("a") == MIN_LATE_S
+
+
+def test_request_is_hedged_only_if_another_coordinator_is_healthy():
+    hedging = client_at(a=0.0, b=0.0)
+    assert not hedging.try_hedge("a", ["a"], 1.0) and not hedging.slow(1.0)
+    assert hedging.try_hedge("a", ["a", "b"], 1.0) and hedging.slow(9.0) == {"a"}
+    hedging.on_ping("a", 8.0, 9.0)
+    assert not hedging.slow(9.0)
+
+
+def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():
+    hedging = client_at(near=0.0, far=0.04)
+    assert hedging.try_hedge("near", ["near", "far"], 1.0) and not hedging.slow(1.0)
+
+
+def test_number_of_hedges_is_limited():
+    hedging = client_at(a=0.0, b=0.0)
+    assert sum(hedging.try_hedge("a", "ab", 1.0) for _ in range(1000)) == BURST

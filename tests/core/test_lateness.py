@@ -1,0 +1,151 @@
+"""Tests of when an answer is late, for how long a member is slow, and of the budget for hedging."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.lateness import (
+    BUDGET_RATIO,
+    COMPARED,
+    FIRST_LATE_S,
+    FIRST_SLOW_S,
+    MAX_HEDGES_PER_S,
+    MAX_LATE_S,
+    MAX_SLOW_S,
+    MIN_LATE_S,
+    HedgeBudget,
+    Lateness,
+)
+
+
+def answer(lateness, took_s, start=0.0, seconds=1.0, gap_s=0.05):
+    """Let each member in `took_s` answer regularly, and return the time afterwards."""
+    for step in range(round(seconds / gap_s)):
+        for member, one_s in took_s.items():
+            lateness.on_answer(member, one_s, start + step * gap_s)
+    return start + seconds
+
+
+def used_to(**took_s):
+    lateness = Lateness()
+    answer(lateness, took_s)
+    return lateness
+
+
+def test_estimate_is_cautious_until_a_member_has_answered():
+    assert Lateness().late_s("a") == FIRST_LATE_S
+    assert used_to(a=0.001).late_s("b") == MIN_LATE_S
+
+
+@pytest.mark.parametrize("others", [{"b": 0.001}, {"b": 0.001, "c": 0.002}])
+def test_slow_member_does_not_raise_its_own_limit(others):
+    assert used_to(a=0.75, **others).late_s("a") == MIN_LATE_S
+
+
+def test_limit_rises_at_once_if_all_members_are_slow_and_falls_when_they_recover():
+    lateness = used_to(a=0.001, b=0.001, c=0.001)
+    for member in "ab":
+        lateness.on_answer(member, 0.2, 1.0)
+    assert lateness.late_s("c") == 0.4
+    answer(lateness, dict.fromkeys("abc", 0.001), 1.0, 10)
+    assert lateness.late_s("c") == MIN_LATE_S
+
+
+def test_limit_is_bounded():
+    assert used_to(a=60.0, b=60.0).late_s("a") == MAX_LATE_S
+
+
+def test_usual_latency_is_not_forgotten_between_rare_requests():
+    lateness = used_to(a=0.03, b=0.03)
+    for hour in range(1, 200):
+        assert lateness.late_s("a") > 0.05
+        lateness.on_answer("ab"[hour % 2], 0.03, 3600.0 * hour)
+
+
+def test_members_that_no_longer_get_requests_do_not_count():
+    lateness = used_to(a=0.3, b=0.3, c=0.3)
+    answer(lateness, {"d": 0.001}, 1.0, 10)
+    assert lateness.late_s("d") == MIN_LATE_S
+
+
+def test_distant_member_and_large_request_get_more_time():
+    lateness = Lateness()
+    for took_s in (0.09, 0.04, 0.3):
+        lateness.on_round_trip("far", took_s)
+    answer(lateness, {"far": 0.041, "near": 0.001})
+    assert lateness.late_s("near") == MIN_LATE_S
+    assert lateness.late_s("far") == pytest.approx(0.04 + MIN_LATE_S)
+    assert lateness.late_s("near", 1_000_000) > 0.1
+    lateness.forget(["far"])
+    assert lateness.late_s("far") == MIN_LATE_S
+
+
+def test_memory_is_bounded_while_members_come_and_go():
+    lateness = Lateness()
+    for member in range(1000):
+        lateness.on_round_trip(member, 0.001)
+        lateness.on_answer(member, 0.002, member)
+        lateness.on_late(member, member)
+        lateness.forget([member])
+    assert sum(len(one) for one in vars(lateness).values() if hasattr(one, "__len__")) <= COMPARED
+
+
+def is_slow_at(lateness, now):
+    lateness.on_tick(now)
+    return "a" in lateness.slow
+
+
+def test_late_member_is_slow_until_it_is_heard_from_and_a_moment_has_passed():
+    lateness = used_to(a=0.001, b=0.001)
+    lateness.on_late("a", 1.0)
+    lateness.on_heard("a", 0.99)
+    assert is_slow_at(lateness, 100.0) and lateness.slow_s(100.0) == {"a": 99.0}
+    lateness.on_heard("a", 1.01)
+    assert is_slow_at(lateness, 1.02) and not is_slow_at(lateness, 1.0 + FIRST_SLOW_S)
+
+
+def test_member_stays_slow_while_its_answers_are_late_however_promptly_it_answers_pings():
+    lateness = used_to(a=0.001, b=0.001)
+    lateness.on_late("a", 1.0)
+    for step in range(100):
+        lateness.on_heard("a", now := 1.1 + step / 10)
+        lateness.on_answer("a", 0.75, now)
+        lateness.on_answer("b", 0.001, now)
+        assert is_slow_at(lateness, now)
+    lateness.on_answer("a", 0.001, now + 0.2)
+    assert not is_slow_at(lateness, now + FIRST_SLOW_S)
+
+
+def test_member_is_avoided_longer_each_time_it_is_soon_late_again():
+    lateness, now, lengths_s = used_to(a=0.001, b=0.001), 1.0, []
+    for pause_s in (0, 1, 1, 1, 1, 60):
+        lateness.on_late("a", began := now + pause_s)
+        lateness.on_heard("a", now := began + 1 / 64)
+        while is_slow_at(lateness, now):
+            now += 1 / 64
+        lengths_s.append(now - began)
+    assert lengths_s == [FIRST_SLOW_S, 0.5, 1.0, MAX_SLOW_S, MAX_SLOW_S, FIRST_SLOW_S]
+
+
+@pytest.mark.parametrize(
+    ("rate", "hedges_per_s"), [(0, 1), (400, 400 * BUDGET_RATIO), (100_000, MAX_HEDGES_PER_S)]
+)
+def test_budget_is_a_share_of_the_requests_within_limits(rate, hedges_per_s):
+    budget, hedges = HedgeBudget(10), 0
+    for tick in range(1001):
+        budget.requests += rate // 10
+        budget.on_tick(tick / 10)
+        while budget.left >= 1:
+            budget.spend()
+            hedges += 1
+    assert hedges == pytest.approx(10 + 100 * hedges_per_s, abs=1)
+
+
+def test_budget_saves_only_a_burst_and_recovers_from_any_debt():
+    budget = HedgeBudget(10)
+    budget.on_tick(0.0)
+    budget.on_tick(604_800.0)
+    assert budget.left == 10
+    budget.spend(1_000_000)
+    budget.on_tick(604_811.0)
+    assert budget.left == 1

@@ -1,0 +1,189 @@
+"""Simulations in which one member stalls or has a slow disk, and callers hardly notice."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import count
+from random import Random
+from statistics import median
+
+import pytest
+
+from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.exact_requests import ExactRequests
+from dynamo_ray.core.lateness import MIN_LATE_S
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import Run
+from dynamo_ray.sim.virtual.network import LinkQuality
+from dynamo_ray.sim.workloads.clients import Worker
+
+PLAN = Plan(
+    nodes=3,
+    partitions=4,
+    coordinators=2,
+    clients=0,
+    timeout_ms=2000,
+    timeout_max_s=10.0,
+    native=True,
+    inline_serving=True,
+    link_quality=LinkQuality(delay_us=100, tail_us=50),
+)
+PATHS = {
+    "inline": {},
+    "in C": {"inline_serving": False},
+    "in Python": {"native": False, "inline_serving": False},
+}
+STALLS = {"hangs": (1.2, 9.0), "pauses": (0.1, 0.4), "stutters": (0.04, 0.01)}  # stopped, running
+KEYS = [b"k%d" % number for number in range(8)]
+UNNOTICED_S = 0.03
+pytestmark = pytest.mark.extended
+
+
+class Caller:
+    """A lone writer, which checks that every read returns its last write and nothing else."""
+
+    def __init__(self, run, name="caller", is_embedded=False):
+        self.world, self.worker = run.world, Worker(run.cluster, name)
+        self.worker.is_embedded = is_embedded
+        self.world.call(self.worker.process, self.worker.connect())
+        self.values, self.sums, self.numbers = {}, dict.fromkeys(KEYS, 0), count()
+        self.keys = Random(name)
+
+    async def put(self, key):
+        found = await self.worker.client.get(key)
+        assert found.values == self.values.get(key, ())
+        self.values[key] = (b"%d" % next(self.numbers),)
+        await self.worker.client.put(key, *self.values[key], found.context)
+
+    async def add(self, key):
+        self.sums[key] += 1
+        assert await self.worker.client.exact.add(key, 1) == self.sums[key]
+
+    async def _calls(self, call, seconds, gap_s):
+        took_s, until = [], self.world.now + seconds
+        while self.world.now < until:
+            began = self.world.now
+            await call(self, self.keys.choice(KEYS))
+            took_s.append(self.world.now - began)
+            await asyncio.sleep(gap_s)
+        return took_s
+
+    def start(self, call, seconds, gap_s=0.008):
+        return self.world.start(self.worker.process, self._calls(call, seconds, gap_s))
+
+    def time(self, call, seconds, gap_s=0.008):
+        return self.world.call(self.worker.process, self._calls(call, seconds, gap_s), 600)
+
+
+@contextmanager
+def started(seed=1, **changes):
+    with Run(seed, replace(PLAN, **changes), ()) as run:
+        run.begin()
+        run.world.run(1)
+        yield run
+        assert not run.world.problems
+
+
+def stall(run, host, stopped_s, running_s, seconds):
+    for number in range(max(1, int(seconds / (stopped_s + running_s)))):
+        at = 0.1 + number * (stopped_s + running_s)
+        run.world.after(at, None, host.process.pause)
+        run.world.after(at + stopped_s, None, host.process.resume)
+
+
+def first_owner(run):
+    return run.cluster.node(run.cluster.owners(KEYS[0])[0])
+
+
+def speculations(run):
+    servers = [host.server for host in run.cluster.coordinators]
+    return [one.speculation for at in servers for one in (at.coordinator, at.exact_requests)]
+
+
+@pytest.mark.parametrize("call", [Caller.put, Caller.add])
+@pytest.mark.parametrize(
+    "role, how, path",
+    [
+        *[(role, how, "inline") for role in ("node", "coordinator") for how in STALLS],
+        ("node", "hangs", "in C"),
+        ("node", "hangs", "in Python"),
+        ("coordinator", "hangs", "in Python"),
+    ],
+)
+def test_stalling_member_delays_no_call_for_long_and_changes_no_result(role, how, call, path):
+    with started(**PATHS[path]) as run:
+        caller = Caller(run)
+        healthy = caller.time(call, 0.4)
+        host = first_owner(run) if role == "node" else run.cluster.coordinators[0]
+        stall(run, host, *STALLS[how], 1.5)
+        took_s = caller.time(call, 1.8)
+        assert MIN_LATE_S < max(took_s) < UNNOTICED_S + 2 * median(healthy)
+        assert median(took_s) < 1.2 * median(healthy)
+
+
+@pytest.mark.parametrize("call", [Caller.put, Caller.add])
+def test_coordinator_inside_the_client_hedges_too(call):
+    with started() as run:
+        caller = Caller(run, is_embedded=True)
+        healthy = caller.time(call, 0.4)
+        stall(run, first_owner(run), *STALLS["hangs"], 1)
+        assert max(caller.time(call, 1.5)) < UNNOTICED_S + 2 * median(healthy)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_slow_disk_is_avoided_although_its_node_answers_pings_and_is_used_again_later(path):
+    with started(durability="synced", **PATHS[path]) as run:
+        caller, computer = Caller(run), first_owner(run).computer
+        healthy = caller.time(Caller.put, 1, 0.02)
+        usual_s, computer.sync_s = computer.sync_s, 0.75
+        took_s = caller.time(Caller.put, 6, 0.02)
+        assert median(took_s) < 1.2 * median(healthy) and max(took_s) < 0.1
+        assert 0 < sum(one.speculated for one in speculations(run)) < len(took_s) / 20
+        computer.sync_s = usual_s
+        caller.time(Caller.put, 4, 0.05)
+        assert not any(one.slow for one in speculations(run))
+
+
+@pytest.mark.parametrize("machine, call", [(Coordinator, Caller.put), (ExactRequests, Caller.add)])
+def test_writes_that_avoid_a_slow_node_stay_on_the_fast_path(monkeypatch, machine, call):
+    with started(coordinators=1) as run:
+        caller, in_python, usual = Caller(run), [], machine.on_request
+        caller.time(call, 0.3)
+        monkeypatch.setattr(machine, "on_request", lambda *a: in_python.append(a) or usual(*a))
+        stall(run, first_owner(run), 0.4, 0.0, 0.4)
+        caller.time(call, 0.45)
+        assert sum(one.speculated for one in speculations(run)) == 1 and not in_python
+
+
+@pytest.mark.parametrize("call", [Caller.put, Caller.add])
+def test_nothing_is_hedged_while_all_disks_are_slow(call):
+    with started(durability="synced") as run:
+        caller = Caller(run)
+        caller.time(call, 0.3)
+        for host in run.cluster.nodes:
+            host.computer.sync_s = 0.08
+        caller.time(call, 5)
+        before = sum(one.speculated for one in speculations(run))
+        caller.time(call, 10)
+        assert sum(one.speculated for one in speculations(run)) == before < 10
+
+
+@pytest.mark.parametrize("path", ["inline", "in Python"])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.slow)])
+def test_hedging_gives_no_sibling_and_repeats_no_exact_write_while_all_members_stall(path, seeds):
+    for seed in seeds:
+        with started(seed, nodes=3 + seed % 3, **PATHS[path]) as run:
+            callers = [(Caller(run, call.__name__), call) for call in (Caller.put, Caller.add)]
+            random, hosts = Random(seed), [*run.cluster.nodes, *run.cluster.coordinators]
+            for number in range(80):
+                process, at = random.choice(hosts).process, random.uniform(0.3, 3)
+                run.world.after(at, None, process.hold, str(number))
+                run.world.after(
+                    at + random.uniform(0.005, 0.06), None, process.release, str(number)
+                )
+            tasks = [caller.start(call, 3.2, 0.001) for caller, call in callers]
+            assert run.cluster.run(10, lambda tasks=tasks: all(task.done() for task in tasks))
+            assert all(task.result() for task in tasks)
+            assert sum(one.speculated for one in speculations(run)) > 0
