@@ -336,13 +336,13 @@ class Cipher:
 class Sender:
     connection: Any
     has_socket: bool
-    has_caller: bool
     is_open: bool
     is_pipelined: bool
     is_used: bool
     in_order: bool
     waiting: int
     contended_at: float
+    late_s: float
     sent_at: float
     default_s: float
     extended_s: float

@@ -60,17 +60,15 @@ class Call:
         self._work = work
         self._ended = green.Completion()
 
-    def begin(self, calls: set[Call]) -> None:
+    def begin(self, on_end: Callable[[Call], None]) -> None:
         if self.user is not None and self.user.is_closed:
-            calls.discard(self)
+            on_end(self)
             self.refuse()
             return
 
         def end(task: asyncio.Task[Any]) -> None:
-            calls.discard(self)
             try:
-                if self.user is not None and not calls:
-                    self.user.on_idle()
+                on_end(self)
             finally:
                 self._ended.set()
 
@@ -116,6 +114,7 @@ class BackgroundLoop:
         self._is_stopped = False
         self._process = process
         self._calls: set[Call] = set()
+        self._awaiting_idle: dict[green.Completion, User] = {}
         self.thread = green.RealThread(self._run, THREAD)
         process.loops.add(self)
         self.thread.start()
@@ -155,7 +154,7 @@ class BackgroundLoop:
     def begin(self, work: Coroutine[Any, Any, Any], user: User | None = None) -> Call:
         call = Call(work, user)
         self._calls.add(call)
-        if not self.soon(call.begin, self._calls) or self._is_stopped:
+        if not self.soon(call.begin, self._on_end) or self._is_stopped:
             self._calls.discard(call)
             call.refuse()
         return call
@@ -175,12 +174,37 @@ class BackgroundLoop:
 
         call = Call(result(), user)
         self._calls.add(call)
-        call.begin(self._calls)
+        call.begin(self._on_end)
         if call.task is None:
             abandon()
         else:
             call.task.add_done_callback(abandon)  # the task may be cancelled before it has started
         return call
+
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._calls)
+
+    def wait_until_idle(self, user: User, timeout_s: float) -> None:
+        """Block until no call is in progress and `user.on_idle` has run, or for `timeout_s`."""
+        idle = green.Completion()
+        try:
+            self._awaiting_idle[idle] = user
+            if self._calls:
+                idle.wait(timeout_s)
+        finally:
+            self._awaiting_idle.pop(idle, None)
+
+    def _on_end(self, call: Call) -> None:
+        self._calls.discard(call)
+        if self._calls:
+            return
+        awaiting = self._awaiting_idle.copy()
+        for user in {call.user, *awaiting.values()}:
+            if user is not None:
+                user.on_idle()
+        for idle in awaiting:
+            idle.set()
 
     def soon(self, act: Callable[..., Any], *args: Any) -> bool:
         try:

@@ -1,7 +1,8 @@
 """A blocking client's fast path: single operations, sent and received in the caller's own thread.
 
-This saves the two thread switches to and from the background loop. If anything unusual happens, the
-loop continues the same request on the same connection (single_requests.py, native/client/direct.c).
+This saves the two thread switches to and from the background loop. Many threads can have operations
+in flight on one connection. If anything unusual happens, the loop continues the same requests on
+the same connection (single_requests.py, native/client/direct.c).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
+from dynamo_ray.client.blocking.detours import Detours
 from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, found_of, new_result
 from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.transport.batching import BatchOptions
@@ -51,6 +53,7 @@ class DirectCalls:
     opened: Container[bytes]  # the keys that this client uses as shared values
     background: BackgroundLoop
     user: User
+    _detours: Detours = field(default_factory=Detours)
     _spare: list[_Waiter] = field(default_factory=list)
 
     def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found[Any] | None:
@@ -135,12 +138,24 @@ class DirectCalls:
     def _send(
         self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None
     ) -> Any:
+        result = self._send_if_lent(row, options, is_exact, resume)
+        if result is not False:
+            return result
+        self.requests.wants_socket = True
+        if not self._detours.wait_for_socket(self.background, self.user):
+            return None
+        result = self._send_if_lent(row, options, is_exact, resume)
+        return None if result is False else result
+
+    def _send_if_lent(
+        self, row: Row, options: BatchOptions, is_exact: bool, resume: Resume | None
+    ) -> Any:
+        """Return the result, None if the operation needs the loop, or False without a socket."""
         sender = self.requests.sender
         if type(sender) is KeyedSenders:
             sender = sender.lent_for(row[0])
         if sender is None:
-            self.requests.wants_socket = True
-            return None
+            return False
         try:
             waiter = self._spare.pop()
         except IndexError:
@@ -156,9 +171,6 @@ class DirectCalls:
             return self.background.result_of(call)
         waiter.resume = None  # it refers to the value and the client
         self._spare.append(waiter)
-        if result is False:
-            self.requests.wants_socket = True
-            return None
         return result
 
 

@@ -29,7 +29,8 @@ class KeyedSenders:
         self._open_sender = open_sender
         self._capacity: int = getattr(module(), "MAX_PIPELINED", 0)
         self._batched_until: dict[Channel | None, float] = {}
-        self._missed = b""  # the last key for which a blocking caller found no lent connection
+        # The channels that blocking callers found not lent, each with a key that it serves.
+        self._missed: dict[Channel | None, bytes] = {}
 
     def submit(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         """Send one operation through the C extension. Return its future, or None if not sent."""
@@ -42,7 +43,7 @@ class KeyedSenders:
                 return None
         if is_exact and len(row) > 1 and (sender.waiting or self._traffic.is_busy):
             return None  # concurrent exact writes should share their Paxos rounds
-        if sender.waiting == self._capacity:
+        if sender.waiting >= self._capacity:
             self._batched_until[channel] = runtime.monotonic() + FULL_S
         elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:
             return None
@@ -60,21 +61,27 @@ class KeyedSenders:
         The sender bypasses the event loop, so it must have borrowed the loop's socket. If it has
         not, return None and remember `key`, so that the loop knows which socket to lend next.
         """
-        sender = _sender_of(self._traffic.session.channels.for_key(key))
+        channel = self._traffic.session.channels.for_key(key)
+        sender = _sender_of(channel)
         if sender is not None and sender.has_socket and sender.is_open:
             return sender
-        self._missed = key
+        self._missed[channel] = key
         return None
 
-    def to_lend(self) -> Any:
-        """Choose a coordinator connection for blocking calls to use, bypassing the event loop.
+    def to_lend(self) -> list[Any]:
+        """Choose coordinator connections for blocking calls to use, bypassing the event loop.
 
-        Picks the connection that such a call most recently needed but could not get. Returns the
-        C object that sends on it, or None if the coordinator is unhealthy or not connected.
+        Picks the connections that such calls have needed but could not get. Returns the C objects
+        that send on them, except where the coordinator is unhealthy or not connected.
         """
         channels = self._traffic.session.channels
-        channel = channels.for_key(self._missed)
-        return self._open_sender(channel) if channel is channels.first_for(self._missed) else None
+        missed, self._missed = self._missed, {}
+        senders = [
+            self._open_sender(channel)
+            for channel, key in missed.copy().items()  # another thread may still add to it
+            if channel is channels.first_for(key)
+        ]
+        return [sender for sender in senders if sender is not None]
 
 
 def _sender_of(channel: Channel | None) -> Any:

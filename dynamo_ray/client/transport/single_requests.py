@@ -30,8 +30,8 @@ from dynamo_ray.wire.event_loop import InlineLoop
 POLL_S = HEDGE_S / 4
 MIN_CHECK_S = 0.001  # uvloop rounds shorter waits down to none
 MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
-# Concurrent operations are more efficient in batches. So if two threads wanted the connection at
-# the same time, it is not lent again for this long.
+# Many concurrent exact writes are more efficient in batches. So if too many threads wanted to send
+# one at the same time, the connection is not lent again for this long.
 CONTENDED_S = 0.1
 UNUSED_S = 0.5  # stop lending if no caller has used the socket for this long
 
@@ -68,12 +68,14 @@ class SingleRequests:
             session.on_lost = self._on_lost
 
     def lend(self) -> None:
-        """Lend an idle socket to the threads of blocking calls, which bypass the event loop."""
-        sender, loop = self.sender, self._traffic.loop
-        if sender is self._keyed:
-            sender = sender.to_lend()
-        if sender is None or not self.wants_socket:
-            return
+        """Lend idle sockets to the threads of blocking calls, which bypass the event loop."""
+        sender = self.sender
+        if sender is not None and self.wants_socket:
+            for one in sender.to_lend() if sender is self._keyed else (sender,):
+                self._lend(one)
+
+    def _lend(self, sender: Any) -> None:
+        loop = self._traffic.loop
         connection = sender.connection
         if not isinstance(connection, Connection):  # the coordinator is in this process
             if isinstance(loop, InlineLoop):
@@ -267,5 +269,5 @@ class SingleRequests:
 
 
 def _is_free(sender: Any) -> bool:
-    is_in_use = sender.has_socket or sender.waiting or sender.has_caller
+    is_in_use = sender.has_socket or sender.waiting
     return not is_in_use and runtime.monotonic() >= sender.contended_at + CONTENDED_S

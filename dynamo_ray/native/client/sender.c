@@ -8,7 +8,7 @@
  * batches. */
 #include "client/sender.h"
 
-#include <unistd.h>
+#include <math.h>
 
 #include "coordinator/parser.h"
 #include "frames.h"
@@ -21,17 +21,19 @@ enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path'
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
-    assert(sender->waiting < MAX_PIPELINED);
+    assert(sender->waiting < MAX_CALLERS);
     sender->requests[sender->waiting++] = (SentRequest){operation->kind,
                                                         operation->call,
                                                         Py_NewRef(waiter),
                                                         Py_NewRef(operation->row),
                                                         Py_NewRef(operation->options),
-                                                        now};
+                                                        now,
+                                                        NULL};
 }
 
 void clear_request(Sender *sender, size_t at) {
     if (at >= sender->waiting) return;
+    dismiss_caller(sender, &sender->requests[at]);
     SentRequest *requests = sender->requests, ended = requests[at];
     memmove(&requests[at], &requests[at + 1], (--sender->waiting - at) * sizeof ended);
     if (sender->waiting == 0) sender->needs_fallback = false;
@@ -40,9 +42,7 @@ void clear_request(Sender *sender, size_t at) {
     Py_DECREF(ended.options);
 }
 
-/* Return the index of the request with this call id, or `waiting` if there is none. An index is
- * valid only until Python code runs. */
-static size_t index_of(const Sender *sender, uint64_t call) {
+size_t index_of(const Sender *sender, uint64_t call) {
     size_t at = 0;
     while (at < sender->waiting && sender->requests[at].call != call) at++;
     return at;
@@ -363,7 +363,8 @@ static PyObject *sender_latencies(Sender *sender, PyObject *Py_UNUSED(unused)) {
 static PyObject *sender_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     Sender *sender = (Sender *)PyType_GenericNew(type, args, kwargs);
     if (sender == NULL) return NULL;
-    sender->wake[0] = sender->wake[1] = -1;
+    sender->callers.wake[0] = sender->callers.wake[1] = -1;
+    sender->late_s = INFINITY;
     sender->max_bytes = PY_SSIZE_T_MAX;
     return (PyObject *)sender;
 }
@@ -413,8 +414,7 @@ static void sender_dealloc(Sender *sender) {
     PyMem_Free(sender->out.ptr);
     PyMem_Free(sender->in.ptr);
     free_socket(&sender->sock);
-    for (int i = 0; i < 2; i++)
-        if (sender->wake[i] >= 0) close(sender->wake[i]);
+    close_callers(&sender->callers);
     Py_TYPE(sender)->tp_free(sender);
 }
 
@@ -444,10 +444,10 @@ static PyMemberDef sender_members[] = {
     {"connection", T_OBJECT, offsetof(Sender, connection), READONLY, "The connection it uses."},
     {"has_socket", T_BOOL, offsetof(Sender, sock.is_active), READONLY,
      "True between `borrow` and `give_back`."},
-    {"has_caller", T_BOOL, offsetof(Sender, has_caller), READONLY,
-     "True while a thread is inside `call`."},
+    {"late_s", T_DOUBLE, offsetof(Sender, late_s), 0,
+     "How long `call` waits for a reply before it leaves the operation to the event loop."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
-     "When two threads last wanted the connection at the same time."},
+     "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
     {"is_pipelined", T_BOOL, offsetof(Sender, is_pipelined), 0,
      "True if it accepts operations while others are in flight."},

@@ -5,6 +5,7 @@
 #pragma once
 
 #include "bytes.h"
+#include "client/callers.h"
 #include "loop/inline_server.h"
 #include "timing.h"
 
@@ -24,36 +25,40 @@ typedef struct {
     PyObject *waiter; /* a future, or the object that a blocking caller passed */
     PyObject *row, *options;
     double sent_at;
+    Caller *caller; /* the thread that waits for it inside `call`, or NULL */
 } SentRequest;
 
 /* With more operations in flight on one connection, the slow path's batches are cheaper. */
 enum { MAX_PIPELINED = 32 };
+/* Blocking callers may have more, because their slow path also costs two thread switches. */
+enum { MAX_CALLERS = 256 };
 
 typedef struct {
     PyObject_HEAD
     PyObject *connection, *loop, *clock;
-    PyObject *on_first, *on_fallback;    /* callbacks for the first use and for an unusual reply */
-    double default_s, extended_s;        /* the default time-out, and the one sent in its place */
-    double min_timeout_s;                /* operations with a shorter time-out take the slow path */
-    Py_ssize_t max_bytes;                /* so do operations with more bytes */
-    char is_open;                        /* false while operations must take the slow path */
-    char is_pipelined;                   /* true if several operations may be in flight */
-    char in_order;                       /* always false: replies may be processed in any order */
-    char is_used;                        /* true once `on_first` has been called */
-    char needs_fallback;                 /* true if a reply has arrived but needs the slow path */
-    size_t waiting;                      /* the number of operations in flight */
-    SentRequest requests[MAX_PIPELINED]; /* these operations, oldest first */
-    double max_rtt_s, min_rtt_s;         /* the extremes since the last call of `latencies` */
+    PyObject *on_first, *on_fallback;  /* callbacks for the first use and for an unusual reply */
+    double default_s, extended_s;      /* the default time-out, and the one sent in its place */
+    double min_timeout_s;              /* operations with a shorter time-out take the slow path */
+    Py_ssize_t max_bytes;              /* so do operations with more bytes */
+    char is_open;                      /* false while operations must take the slow path */
+    char is_pipelined;                 /* true if several operations may be in flight */
+    char in_order;                     /* always false: replies may be processed in any order */
+    char is_used;                      /* true once `on_first` has been called */
+    char needs_fallback;               /* true if a reply has arrived but needs the slow path */
+    size_t waiting;                    /* the number of operations in flight */
+    SentRequest requests[MAX_CALLERS]; /* these operations, oldest first */
+    double max_rtt_s, min_rtt_s;       /* the extremes since the last call of `latencies` */
     uint64_t replies;
     Buffer out;
     /* The remaining fields belong to direct.c. */
     BorrowedSocket sock;
     InlineConnection *local; /* replaces the socket if the coordinator is in this process */
     Buffer in;
-    int wake[2]; /* a pipe that interrupts the caller's wait; -1 until the first `borrow` */
+    Callers callers;
+    int led_sockets; /* with `local`, the number of sockets that the leader waits for */
     unsigned long loop_thread;
-    char has_caller;     /* true while a thread is inside `call` */
-    double contended_at; /* when a second thread last arrived meanwhile */
+    double late_s; /* how long a caller waits for its reply before the event loop takes over */
+    double contended_at; /* when an exact write last found too many others in flight */
 } Sender;
 
 /* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. */
@@ -67,12 +72,19 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now);
 void clear_request(Sender *sender, size_t at);
 
+/* Return the index of the request with this call id, or `waiting` if there is none. An index is
+ * valid only until Python code runs. */
+size_t index_of(const Sender *sender, uint64_t call);
+
 /* Decode an awaited reply into a put's context, a get's (state, MAC, degraded), or the fields of
  * an ExactResult, and set `at` to the index of its request. Returns NULL for any other message, and
  * on error, with an exception set. */
 PyObject *decode_reply(Sender *sender, Slice payload, size_t *at);
 
 void record_latency(Sender *sender, size_t at, double now);
+
+/* Tell the thread that waits for `request`, if any, to leave `call`. */
+void dismiss_caller(Sender *sender, SentRequest *request);
 
 /* The methods in direct.c. */
 PyObject *sender_borrow(Sender *sender, PyObject *args);

@@ -152,11 +152,8 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("threads", [1, 3])
-def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(
-    setup, threads, monkeypatch
-):
+def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(setup, threads):
     """Another thread wakes the loop at random moments, about once per operation."""
-    monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
     is_done, rng = threading.Event(), random.Random(1)
 
     def disturb():
@@ -178,6 +175,30 @@ def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random
             is_done.set()
     wait(lambda: setup.server.in_flight == 0)
     assert setup.server.coordinator._limit.in_progress == 0
+
+
+def test_threads_coordinate_their_requests_at_the_same_time(setup, monkeypatch):
+    """The loop's wait is made endless, and the nodes answer only once all gets are in flight."""
+    keys = [b"%d" % number for number in range(8)]
+    setup.client.put_many({key: key for key in keys}, w=3)
+    waits = setup.inner.background.loop._waits
+    endless = SimpleNamespace(poll=lambda _, poll=waits._has_events.poll: poll(15_000))
+    monkeypatch.setattr(single_requests, "UNUSED_S", 1000)
+    monkeypatch.setattr(waits, "_has_events", endless)
+
+    def get_all():
+        may_run = threading.Event()
+        setup.threaded.loop.call_soon_threadsafe(may_run.wait, 20)
+        with ThreadPoolExecutor(len(keys)) as pool:
+            gets = [pool.submit(setup.client.get, key) for key in keys]
+            wait(lambda: setup.inner.background.has_calls or in_flight(gets) == len(keys))
+            may_run.set()
+            assert [get.result(20).value for get in gets] == keys
+
+    def in_flight(gets):
+        return getattr(setup.requests.sender, "waiting", 0) + sum(get.done() for get in gets)
+
+    wait(lambda: setup.adopted(get_all) == 0)
 
 
 def test_idle_blocking_client_hands_its_socket_io_back_to_the_event_loop(setup):

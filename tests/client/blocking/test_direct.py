@@ -442,10 +442,7 @@ def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
 @pytest.mark.extended
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
-def test_each_thread_gets_its_own_replies_when_threads_compete_for_one_connection(
-    setup, threads, monkeypatch
-):
-    monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
+def test_each_thread_gets_its_own_replies_when_threads_compete_for_one_connection(setup, threads):
     setup.coordinator.answer = lambda message: PutDone(list(message.keys))
     keys = [b"%d" % number for number in range(1500)]
     with ThreadPoolExecutor(threads) as pool:

@@ -19,6 +19,7 @@ from dynamo_ray.wire.tls import ciphers
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.client.blocking import test_caller_io as caller_io
 from tests.client.blocking import test_direct as direct
+from tests.client.blocking import test_threads as in_threads
 from tests.client.blocking.test_direct import wait
 from tests.client.transport.test_single_requests import PUT_DONE
 from tests.native import test_inline_serving as inline_serving
@@ -210,6 +211,24 @@ class TestBlockingClient:
         assert first.put_ids == second.put_ids and second.options.again
 
 
+@needs_native
+class TestSeveralThreads:
+    @pytest.fixture
+    def threads(self, folder, monkeypatch):
+        with in_threads.patient_threads(monkeypatch, str(folder)) as made:
+            yield made
+
+    test_own_replies = staticmethod(
+        in_threads.test_each_thread_returns_when_its_own_reply_arrives_without_the_event_loop
+    )
+    test_pieces = staticmethod(
+        in_threads.test_replies_may_arrive_together_and_end_in_a_part_of_the_next
+    )
+    test_unusual_reply = staticmethod(
+        in_threads.test_unusual_reply_for_one_thread_loses_and_repeats_no_other_operation
+    )
+
+
 @pytest.mark.extended
 @needs_native
 class TestCallerThreads:
@@ -224,10 +243,7 @@ class TestCallerThreads:
         caller_io.test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts
     )
 
-    def test_blocking_calls_succeed_if_the_event_loop_takes_over_the_socket_midway(
-        self, setup, monkeypatch
-    ):
-        monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
+    def test_blocking_calls_succeed_if_the_event_loop_takes_over_the_socket_midway(self, setup):
         for number in range(200):
             written = setup.client.put("key", b"%d" % number)
             loop = setup.inner.background.loop
