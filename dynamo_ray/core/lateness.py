@@ -5,8 +5,9 @@ Clients judge coordinators with this, and coordinators judge nodes. Times are mo
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Hashable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from statistics import median_low
 from typing import Generic, TypeVar
@@ -15,8 +16,9 @@ MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
 FIRST_LATE_S = 0.1  # until any member has answered
 MAX_LATE_S = 1.0
 FACTOR = 2  # an answer is late at this multiple of the usual peak
-# A peak fades only while answers arrive, or it would be forgotten between two rare requests.
-FADE, FADE_EVERY_S = 0.93, 0.1
+# A member's peak is its slowest answer in this many steps. Steps without an answer do not count, or
+# the peak would be forgotten between two rare requests.
+STEPS, STEP_S = 12, 0.1
 COMPARED, RECENT_S = 9, 5.0  # the usual peak is that of the members that have answered last
 LATE_S_PER_BYTE = 1e-7
 MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
@@ -31,10 +33,10 @@ M = TypeVar("M", bound=Hashable)
 
 @dataclass(slots=True)
 class _Peak:
-    """A member's slowest recent answer, less its distance."""
+    """A member's slowest answer in each recent step, less its distance."""
 
-    took_s: float
-    faded_at: float
+    step_at: float = -inf
+    took_s: deque[float] = field(default_factory=lambda: deque(maxlen=STEPS))
 
 
 @dataclass(slots=True)
@@ -64,11 +66,9 @@ class Lateness(Generic[M]):
     def usual_s(self) -> float:
         """The time after which a small request to a member at no distance is late."""
         if self._usual_s is None:
-            since = max(one.faded_at for one in self._peaks.values()) - RECENT_S
-            peak_s = median_low(
-                [one.took_s for one in self._peaks.values() if one.faded_at >= since]
-            )
-            self._usual_s = max(MIN_LATE_S, FACTOR * peak_s)
+            since = max(one.step_at for one in self._peaks.values()) - RECENT_S
+            peaks_s = [max(one.took_s) for one in self._peaks.values() if one.step_at >= since]
+            self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * median_low(peaks_s)))
         return self._usual_s
 
     def distance_s(self, member: M) -> float:
@@ -92,21 +92,30 @@ class Lateness(Generic[M]):
             self._distances_s[member] = took_s
         return is_quickest
 
+    def on_disconnected(self, member: M) -> None:
+        """Forget a member's distance, because it may return elsewhere."""
+        self._distances_s.pop(member, None)
+
     def on_answer(self, member: M, took_s: float, now: float, size: int = 0) -> None:
         """Record a request's latency, or the highest of several."""
         if member in self.slow:
             period = self._periods[member]
-            period.is_silent = False
+            self.on_heard(member, now)
             if took_s > self.late_s(member, size):
                 period.late_at = max(period.late_at, now)
-        took_s = min(MAX_LATE_S / FACTOR, took_s - self.distance_s(member) - size * LATE_S_PER_BYTE)
-        self._peaks[member] = peak = self._peaks.pop(member, None) or _Peak(-inf, now)
+            if not self.slow.issuperset(self._peaks):  # the others show what is usual
+                if self._peaks.pop(member, None):
+                    self._usual_s = None
+                return
+        took_s -= self.distance_s(member) + size * LATE_S_PER_BYTE
+        self._peaks[member] = peak = self._peaks.pop(member, None) or _Peak()
         if len(self._peaks) > COMPARED:
             del self._peaks[next(iter(self._peaks))]
-        if now >= peak.faded_at + FADE_EVERY_S:
-            peak.took_s, peak.faded_at, self._usual_s = FADE * peak.took_s, now, None
-        if took_s > peak.took_s:
-            peak.took_s, self._usual_s = took_s, None
+        if now >= peak.step_at + STEP_S:
+            peak.step_at, self._usual_s = now, None
+            peak.took_s.append(took_s)
+        elif took_s > peak.took_s[-1]:
+            peak.took_s[-1], self._usual_s = took_s, None
 
     def on_late(self, member: M, now: float) -> None:
         """Count `member` as slow, at least until it is heard from."""
@@ -120,8 +129,11 @@ class Lateness(Generic[M]):
         self.slow |= {member}
 
     def on_heard(self, member: M, at: float) -> None:
-        if member in self.slow and at > (period := self._periods[member]).late_at:
-            period.is_silent = False
+        period = self._periods.get(member)
+        if period is not None and period.is_silent and at >= period.since:
+            # A member that has hung needs some time to catch up.
+            period.length_s = min(MAX_SLOW_S, max(period.length_s, at - period.since))
+            period.late_at, period.is_silent = max(period.late_at, at), False
 
     def on_tick(self, now: float) -> None:
         for member in self.slow:
@@ -130,9 +142,11 @@ class Lateness(Generic[M]):
                 self.slow -= {member}
 
     def forget(self, members: Iterable[M]) -> None:
-        """Drop what is known about members that are down or gone. They may return elsewhere."""
+        """Drop what is known about members that are gone."""
         for member in members:
             self._distances_s.pop(member, None)
+            if len(self._peaks) > 1 and self._peaks.pop(member, None):
+                self._usual_s = None
             if self._periods.pop(member, None) and member in self.slow:
                 self.slow -= {member}
 

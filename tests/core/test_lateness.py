@@ -51,6 +51,25 @@ def test_limit_rises_at_once_if_all_members_are_slow_and_falls_when_they_recover
     assert lateness.late_s("c") == MIN_LATE_S
 
 
+def test_answers_of_a_member_that_is_known_to_be_slow_do_not_count():
+    """Or a second stall, soon after the first, would look as if everyone had become slow."""
+    lateness = used_to(a=0.001, b=0.001)
+    lateness.on_late("a", 1.0)
+    lateness.on_answer("a", 3.0, 1.1)
+    lateness.on_tick(1.5)
+    lateness.on_answer("a", 0.001, 1.5)
+    lateness.on_answer("b", 0.04, 1.5)
+    assert lateness.late_s("b") == MIN_LATE_S
+
+
+def test_limit_rises_even_if_all_members_were_late_first():
+    lateness = used_to(a=0.001, b=0.001, c=0.001)
+    for member in "abc":
+        lateness.on_late(member, 1.0)
+    answer(lateness, dict.fromkeys("abc", 0.2), 1.0, 0.05)
+    assert lateness.late_s("a") == 0.4
+
+
 def test_limit_is_bounded():
     assert used_to(a=60.0, b=60.0).late_s("a") == MAX_LATE_S
 
@@ -95,13 +114,14 @@ def is_slow_at(lateness, now):
     return "a" in lateness.slow
 
 
-def test_late_member_is_slow_until_it_is_heard_from_and_a_moment_has_passed():
+@pytest.mark.parametrize("silent_s, after_s", [(0, FIRST_SLOW_S), (1, 1), (99, MAX_SLOW_S)])
+def test_late_member_is_slow_until_it_is_heard_from_and_has_had_time_to_catch_up(silent_s, after_s):
     lateness = used_to(a=0.001, b=0.001)
     lateness.on_late("a", 1.0)
     lateness.on_heard("a", 0.99)
     assert is_slow_at(lateness, 100.0) and lateness.slow_s(100.0) == {"a": 99.0}
-    lateness.on_heard("a", 1.01)
-    assert is_slow_at(lateness, 1.02) and not is_slow_at(lateness, 1.0 + FIRST_SLOW_S)
+    lateness.on_heard("a", back := 1.0 + silent_s)
+    assert is_slow_at(lateness, back + after_s - 0.01) and not is_slow_at(lateness, back + after_s)
 
 
 def test_member_stays_slow_while_its_answers_are_late_however_promptly_it_answers_pings():
@@ -120,7 +140,7 @@ def test_member_is_avoided_longer_each_time_it_is_soon_late_again():
     lateness, now, lengths_s = used_to(a=0.001, b=0.001), 1.0, []
     for pause_s in (0, 1, 1, 1, 1, 60):
         lateness.on_late("a", began := now + pause_s)
-        lateness.on_heard("a", now := began + 1 / 64)
+        lateness.on_heard("a", now := began)
         while is_slow_at(lateness, now):
             now += 1 / 64
         lengths_s.append(now - began)

@@ -33,6 +33,7 @@ from dynamo_ray.core.messages.unions import NodeReply
 PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
 MIN_RECHECK_S = 0.001
+RETRY_FACTOR = 3  # an owner that takes over must first outbid the previous one, and prepare
 # An owner gets a little less time than the caller, so that its last answer arrives in time.
 MARGIN_S = 0.2
 # If the first replies to a quorum read disagree, it waits for the others until they are late, or
@@ -321,7 +322,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         if len(rows) <= MAX_KEYS:
             size = KEY_COST * len(rows) + sum(map(len, filter(None, message.values)))
             self.speculation.on_sent(call, node, self._now, size)
-            self.speculation.start_timer(call)
+            self.speculation.start_timer(call, RETRY_FACTOR if request.tried else 1)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 
     def _end_round(self, request: OwnerRequest) -> None:

@@ -187,7 +187,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
         """Update the set of suspected nodes, and stop awaiting replies from the `new` ones."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
-        self.speculation.lateness.forget(new)
+        for node in new:
+            self.speculation.lateness.on_disconnected(node)
         for group in list(self._groups) if new else ():
             if group.request.steps is not None:
                 group.request.steps.on_suspected(new, now)
@@ -320,8 +321,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     def _on_speculated(self, node: bytes) -> None:
         self.speculation.on_speculated(node, self._now)
-        is_member = any(member.node == node for member in self.routing.ring.members)
-        if node in self.routing.suspected or not is_member:  # nothing would end its slow period
+        if all(member.node != node for member in self.routing.ring.members):  # it was removed
             self.speculation.lateness.forget((node,))
 
     # ---- implemented separately for ordinary and exact keys

@@ -49,10 +49,10 @@ class Speculation:
         """Begin to measure a call of `size` bytes."""
         self._open[call] = _Call(node, now, size)
 
-    def start_timer(self, call: int) -> float:
+    def start_timer(self, call: int, factor: int = 1) -> float:
         """Make `late` return a measured call once it is late. Return the seconds until then."""
         node, sent_at, size = self._open[call]
-        late_s = self.lateness.late_s(node, size)
+        late_s = factor * self.lateness.late_s(node, size)
         self.budget.requests += 1
         heappush(self._timers, (sent_at + late_s, call))
         return late_s

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.bulk_rules import BulkRules, Prepared, ProposerState
@@ -60,6 +61,7 @@ class BulkRound:
     asked: int  # how many owners have got the Accept
     has_own_vote: bool = False
     refusals: tuple[Sequence[int], ...] = ()  # the keys that each failed owner surely refused
+    retry_ms: int | None = None  # set once an owner has refused a ballot as too low
     request: PendingRequest | None = None  # set if `message` also has operations outside the round
 
 
@@ -143,6 +145,11 @@ class BulkProposer(Proposer):
                 out += self._abandon(id_)
         return out + super().on_tick(now_ms, unreachable)
 
+    def on_wake(self, now_ms: int) -> list[Effect]:
+        self.now_ms = max(self.now_ms, now_ms)
+        due = [id_ for id_, one in self._bulks.items() if (one.retry_ms or inf) <= self.now_ms]
+        return [effect for id_ in due for effect in self._abandon(id_)] + super().on_wake(now_ms)
+
     def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect] | None:
         """Start one Paxos round for all writes that can be batched. Return None if none can."""
         me, quorum, now_ms = self._me, self.quorum, self.now_ms
@@ -204,6 +211,8 @@ class BulkProposer(Proposer):
             bulk.refusals += (refused,)
             if len(bulk.waits_for) < bulk.needed:
                 out += self._abandon(request.following)
+            elif isinstance(reply, Accepted) and _is_outbid(request, reply):
+                bulk.retry_ms = bulk.retry_ms or self._retry_at(bulk.began_ms, out)
         return out
 
     def _finish(self, bulk: BulkRound) -> list[Effect]:
@@ -247,3 +256,9 @@ def _unique_rows(keys: Sequence[bytes]) -> Sequence[int]:
         return range(len(keys))
     counts = Counter(keys)
     return [row for row, key in enumerate(keys) if counts[key] == 1]
+
+
+def _is_outbid(request: Accept, reply: Accepted) -> bool:
+    """Return whether the owner refused for a later ballot, and not because it lacks votes."""
+    pairs = zip(reply.refused, reply.promised, strict=True)
+    return any(promised > (request.bases[at] or request.ballots[at]) for at, promised in pairs)

@@ -52,6 +52,7 @@ MAX_PREPARED = 4096
 BACKOFF_MS = 2
 MAX_BACKOFF_MS = 200
 UNRESPONSIVE_MS = 100
+OUTBID_MS = 4
 TIMED_OUT = "the key's owners did not complete the operation before its time-out"
 WITHOUT_VOTES = (
     "{} of the key's {} owners have lost their votes and must first recover them from the other"
@@ -90,6 +91,7 @@ class PaxosRound:
     refused: frozenset[bytes] = NOBODY
     lost: frozenset[bytes] = NOBODY  # unreachable owners
     without_votes: frozenset[bytes] = NOBODY  # owners that refused because they lack votes
+    retry_ms: int | None = None  # set once an owner has refused the ballot as too low
 
     @property
     def refuses_proposed_write(self) -> bool:
@@ -103,7 +105,7 @@ class PaxosRound:
 
     def begin_step(self, step: PaxosPhase, ids: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.acceptor_ids, self.ballot, self.began_ms = step, ids, ballot, now_ms
-        self.votes = {}
+        self.votes, self.retry_ms = {}, None
         self.refused = self.lost = self.without_votes = NOBODY
 
 
@@ -119,6 +121,7 @@ class Proposer:
         # The ballots (promised next, accepted) of recently written keys, oldest first.
         self._prepared: OrderedDict[KeyRef, tuple[bytes, bytes]] = OrderedDict()
         self._backoffs: dict[KeyRef, int] = {}
+        self._outbid: list[PaxosRound] = []
         self._open_requests: dict[
             int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]
         ] = {}
@@ -240,6 +243,14 @@ class Proposer:
     def on_wake(self, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []
+        outbid, self._outbid = self._outbid, []
+        for one in outbid:
+            if one.retry_ms is None or self._rounds.get(one.place) is not one:
+                continue
+            if one.retry_ms <= self.now_ms:
+                self._on_refused(one, out)
+            else:
+                self._outbid.append(one)
         for place in [place for place, due in self._backoffs.items() if due <= self.now_ms]:
             del self._backoffs[place]
             self._resume(self._rounds[place], out)
@@ -327,6 +338,9 @@ class Proposer:
                 current.without_votes |= {node}
             self.on_promised(vote.promised)
             current.refused |= {node}
+            if vote.promised and current.retry_ms is None:
+                current.retry_ms = self._retry_at(current.began_ms, out)
+                self._outbid.append(current)
         else:
             current.votes[node] = vote
             if current.lost:
@@ -335,6 +349,16 @@ class Proposer:
                 self._on_quorum(current, out)
             return
         self._check_refusals(current, out)
+
+    def _retry_at(self, began_ms: int, out: list[Effect]) -> int:
+        """Return when to give up a phase whose ballot one owner has just refused as too low.
+
+        The remaining owner may hang, whereas a higher ballot would get the refusing one's vote.
+        """
+        wait_ms = min(UNRESPONSIVE_MS, max(OUTBID_MS, self.now_ms - began_ms))
+        if (wake := Wake(wait_ms + 1)) not in out:  # a timer may fire a millisecond early
+            out.append(wake)
+        return self.now_ms + wait_ms
 
     def _check_unresponsive(self, current: PaxosRound, out: list[Effect]) -> None:
         if current.refused and self.now_ms - current.began_ms > UNRESPONSIVE_MS:

@@ -219,6 +219,8 @@ static PyMethodDef coord_methods[] = {
      "Make all requests fall back to the slow path."},
     {"fall_back_if_late", (PyCFunction)coord_fall_back_if_late, METH_VARARGS,
      "Fall back to Python for requests that need a retry or time-out before the next tick."},
+    {"fall_back_if_answered", (PyCFunction)coord_fall_back_if_answered, METH_VARARGS,
+     "Fall back to Python for requests that were answered by the given time, but lack a reply."},
     {"set_hedging", (PyCFunction)coord_set_hedging, METH_VARARGS,
      "Set when the writes of one kind of keys are late, and which nodes they avoid."},
     {"late_at", (PyCFunction)coord_late_at, METH_NOARGS,

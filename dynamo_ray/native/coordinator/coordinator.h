@@ -387,6 +387,7 @@ void free_list(Coordinator *coord, List *list);
 
 /* Methods of the Python type. */
 PyObject *coord_fall_back(Coordinator *coord, PyObject *unused);
+PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args);
 PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args);
 
 /* ---- answers.c */

@@ -90,6 +90,37 @@ static bool has_disputed(const Pending *req) {
     return false;
 }
 
+/* Return whether an answered read waits only for replies that are not worth a fallback: those of
+ * exact keys are never used, and a slow node's would at most cause a read repair. */
+static bool may_drop(const Coordinator *coord, const Pending *req) {
+    if (is_write(req) || req->has_stale_copies) return false;
+    for (size_t g = 0; !is_exact(req) && g < req->group_count; g++) {
+        const Group *group = &req->groups[g];
+        for (uint32_t i = 0; i < group->sent; i++) {
+            const Peer *peer = &coord->peers[group->route->nodes[i]];
+            if (group->messages[i].replied_at == 0 && !peer->writes[ORDINARY].is_slow) return false;
+        }
+    }
+    return true;
+}
+
+/* fall_back_if_answered(before): returns whether any request has fallen back. */
+PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
+    double before;
+    if (!PyArg_ParseTuple(args, "d", &before)) return NULL;
+    for (Pending *req = coord->open.first, *next; req && req->start_time <= before; req = next) {
+        next = req->next;
+        if (!req->is_answered || req->answered_at > before) continue;
+        if (may_drop(coord, req)) {
+            list_remove(&coord->open, req);
+            free_pending(coord, req);
+        } else {
+            fall_back(coord, req);
+        }
+    }
+    return PyBool_FromLong(coord->fallback.first != NULL);
+}
+
 /* fall_back_if_late(now, tick_s): requests that are merely slow stay on the fast path, because
  * falling back would slow a busy coordinator down further. */
 PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args) {
@@ -97,8 +128,7 @@ PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args) {
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        bool is_late = req->deadline <= now + tick_s || has_disputed(req);
-        if (req->is_answered) is_late = req->answered_at + tick_s <= now;
+        bool is_late = !req->is_answered && (req->deadline <= now + tick_s || has_disputed(req));
         /* The slow path notes the stale copies of each group as soon as that is complete. */
         if (is_late || req->has_stale_copies) fall_back(coord, req);
     }

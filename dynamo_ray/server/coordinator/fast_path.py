@@ -108,7 +108,9 @@ class CoordinatorFastPath:
         self._has_routes = False
         self._is_draining = False
         speculations = server.coordinator.speculation, server.exact_requests.speculation
-        self._late = LateRequests(compiled, *speculations, self._nodes, self.end)
+        self._late = LateRequests(
+            compiled, *speculations, self._nodes, server.settings.times.tick_s, self.end
+        )
         self._restarting: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
@@ -378,6 +380,7 @@ class CoordinatorFastPath:
             self._count_puts()
         tick_s = self._server.settings.times.tick_s
         if self._compiled.in_flight:
+            self._compiled.fall_back_if_answered(now - tick_s)
             self._compiled.fall_back_if_late(now, tick_s)
             self.end()
         while self._admit_waiting(now - MAX_BACKLOG_S):

@@ -26,9 +26,10 @@ class LateRequests:
         ordinary: Speculation,
         exact: Speculation,
         nodes: Sequence[bytes],
+        tick_s: float,
         end: Callable[[], None],
     ) -> None:
-        self._compiled, self._nodes, self._end = compiled, nodes, end
+        self._compiled, self._nodes, self._tick_s, self._end = compiled, nodes, tick_s, end
         self._kinds = (False, ordinary), (True, exact)
         self._told: list[object] = [None, None]
 
@@ -70,6 +71,9 @@ class LateRequests:
         now = runtime.monotonic()
         late_at = self._compiled.late_at()
         try:
+            # The tick does this too, but a hung node's requests of a whole tick would block others.
+            if self._compiled.fall_back_if_answered(now - self._tick_s):
+                self._end()
             if late_at <= now:
                 self._fall_back(now, now - due)
                 late_at = self._compiled.late_at()

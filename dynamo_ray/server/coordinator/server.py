@@ -314,7 +314,8 @@ class CoordinatorServer(SlowPath):
         """Return for how long this coordinator has avoided each slow node, by name."""
         now = runtime.monotonic()
         pairs = [pair for one in self._speculations for pair in one.lateness.slow_s(now).items()]
-        return {self._name(node): round(slow_s, 1) for node, slow_s in sorted(pairs)}
+        up = [pair for pair in sorted(pairs) if pair[0] not in self.detector.suspected]
+        return {self._name(node): round(slow_s, 1) for node, slow_s in up}
 
     def metrics(self) -> dict[str, Rows]:
         machine = self.coordinator

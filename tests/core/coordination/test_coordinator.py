@@ -701,19 +701,13 @@ def test_strict_quorum_put_tries_an_owner_suspected_to_be_down_while_another_own
 
 
 @pytest.mark.parametrize("is_late_first", [False, True])
-@pytest.mark.parametrize("fault", ["suspected", "removed"])
-def test_node_that_gets_no_more_writes_does_not_stay_flagged_as_slow(
-    fault: str, is_late_first: bool
-) -> None:
+def test_removed_node_does_not_stay_flagged_as_slow(is_late_first: bool) -> None:
     at, gone = coordinator(), frozenset(OWNERS[:1])
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
         assert at.speculation.slow == gone
-    if fault == "suspected":
-        at.on_suspected(gone, gone, 0.3, WALL)
-    else:
-        at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
+    at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
     if not is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
     assert not at.speculation.slow
