@@ -30,6 +30,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
         remarks += _resource_warnings(node, room_advice(known, node))
     remarks += _unfinished_work(known)
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
+    remarks += [one.text for one in known.slow_members]
     remarks += known.redis.problems + known.placement_problems + known.following.waiting
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
     if unable > len(known.nodes) - known.w:

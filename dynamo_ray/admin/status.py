@@ -21,6 +21,7 @@ from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.membership.slow_members import SlowMember, slow_members
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.dead_data import split_of
@@ -85,6 +86,8 @@ class NodeStatus:
     rate_limits: dict[str, int] = field(default_factory=dict)
     limited_by: list[str] = field(default_factory=list)
     drain: dict[str, Any] = field(default_factory=dict)  # has `left_s` while Ray drains its machine
+    stall_ms: float | None = None  # for how long its process keeps pausing, of late
+    fsync_ms: float | None = None  # how long its fsyncs take, of late
 
     @property
     def answers_reads(self) -> bool:
@@ -142,6 +145,12 @@ class Status:
         return problems({one["name"]: one for one in members}, getattr(self, "moving", 0), self.n)
 
     @property
+    def slow_members(self) -> list[SlowMember]:
+        """The members that are much slower than the others, each with `member`, `cause`, `text`."""
+        nodes = {node.name: fields_of(node) for node in self.nodes if node.pid}
+        return slow_members(nodes, {one["name"]: one for one in self.coordinators})
+
+    @property
     def healthy(self) -> bool:
         """True if a node may be taken down: all members are up, and all copies are complete."""
         return not self.problems
@@ -150,7 +159,8 @@ class Status:
         """Return the status as plain values, for JSON."""
         found = [one._asdict() for one in self.problems]
         health = {"healthy": not found, "problems": found}
-        return {"schema": "dynamo_ray.status/1", **health, **asdict(self)}
+        slow = [one._asdict() for one in self.slow_members]
+        return {"schema": "dynamo_ray.status/1", **health, "slow_members": slow, **asdict(self)}
 
     def __repr__(self) -> str:
         return f"Status({self.name!r}, {self._summary()})"

@@ -65,6 +65,14 @@ groups:
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is down, although Ray normally restarts a member within seconds"
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
+      - alert: DynamoMemberSlow
+        # Hedging hides a slow member from the rules on latency. The window bridges short gaps.
+        expr: max_over_time(dynamo_member_slow[2m]) == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is much slower than the other members (cause: {{ $labels.cause }})"
+          runbook: "docs/operating/monitoring.md, section Slow members: `dynamo-ray status` says what to check."
       - alert: DynamoMemberRestarts
         expr: resets(dynamo_loop_busy_seconds_total[1h]) > 3
         labels: {severity: ticket}

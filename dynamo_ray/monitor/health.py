@@ -118,6 +118,8 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
         yield f"{join_names(names)} {'has' if len(names) == 1 else 'have'} little memory left"
     if machines := list(wrong_clocks(history.now.status)):
         yield f"the time is wrong on {join_names(machines)}"
+    if names := [one.member for one in history.now.status.slow_members]:
+        yield f"{join_names(names)} {'is' if len(names) == 1 else 'are'} slow"
 
 
 def _low_on_memory(status: Status) -> list[NodeStatus]:
@@ -212,6 +214,7 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
     problems += (*limit_advice(status), *(one.text for one in _lost_votes(status)))
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)
+    yield from (f"{one.text}." for one in status.slow_members)
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
     yield from _memory_advice(status)

@@ -55,6 +55,8 @@ class Sample:
         found: Metrics = {CLUSTER: dict(_computed(_OF_CLUSTER, self))}
         for name, state in self.states.items():
             found[name] = {_MEMBER_UP.name: [[int(state in UP)]]}
+        for slow in self.status.slow_members:
+            found[slow.member][_MEMBER_SLOW.name] = [[slow.cause, 1]]
         for node in self.status.nodes:
             if node.pid:
                 fields = fields_of(node)
@@ -239,9 +241,22 @@ _OF_CLUSTER: _Getters = {
 _MEMBER_UP = Family(
     "dynamo_member_up", GAUGE, "1 if the member answers and no other member suspects it, else 0"
 )
+_MEMBER_SLOW = Family(
+    "dynamo_member_slow",
+    GAUGE,
+    "1 while `status` names the member as slow, else absent",
+    ("cause",),
+)
 KNOWN_FAMILIES = {
     family.name: family
-    for family in (*_OF_CLUSTER, _MEMBER_UP, *_OF_MEMBERS, *_OF_NODES, *_OF_COORDINATORS)
+    for family in (
+        *_OF_CLUSTER,
+        _MEMBER_UP,
+        _MEMBER_SLOW,
+        *_OF_MEMBERS,
+        *_OF_NODES,
+        *_OF_COORDINATORS,
+    )
 } | FAMILIES
 
 

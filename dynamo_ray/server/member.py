@@ -17,6 +17,7 @@ from typing import Any
 
 from dynamo_ray import native
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.delays import Stalls
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import RANDOM_BYTES, refutation
@@ -99,6 +100,7 @@ class Member:
         self.listener: Listener | None = None
         self._phase_s = 0.0
         self.longest_stall_s = 0.0
+        self._stalls = Stalls()
         self.started_at = runtime.wall_s()
         self._process_metrics = ProcessMetrics()
         self._secrets = secrets
@@ -209,6 +211,7 @@ class Member:
             "version": VERSION,
             "suspected": {self._name(node): round(silence_s(node, now), 3) for node in suspected},
             "longest_hold_ms": round(self.longest_stall_s * 1000, 1),
+            "stall_ms": self._stalls.ms(now),
             "uptime_s": round(runtime.wall_s() - self.started_at, 1),
             "clock_offset_s": self.time.error_s,
             "epoch": self.ring.epoch.hex(),
@@ -476,7 +479,10 @@ class Member:
             except Exception as error:
                 stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            await asyncio.sleep(until_next_tick(tick_s, self._phase_s))
+            wait_s = until_next_tick(tick_s, self._phase_s)
+            due = runtime.monotonic() + wait_s
+            await asyncio.sleep(wait_s)
+            self._stalls.on_tick(runtime.monotonic(), due)
 
 
 def reply_to(connection: Any, call: int, kind: int, fields: Any) -> Refused | None:

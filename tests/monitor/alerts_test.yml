@@ -174,6 +174,19 @@ tests:
             exp_annotations:
               summary: "The clock of machine m2 differs from the time of cluster c by 1m 30s"
               runbook: "docs/operating/troubleshooting.md, section Warnings of status: check the machine's time service (NTP)."
+  - name: the disk of n2 stays slow, with a gap, while n3 stalls only for three minutes
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_slow{cluster="c",member="n2",cause="disk"}', values: '1x4 stale 1x9'}
+      - {series: 'dynamo_member_slow{cluster="c",member="n3",cause="stalls"}', values: '1x3 stale'}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: DynamoMemberSlow
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n2, cause: disk, severity: ticket}
+            exp_annotations:
+              summary: "n2 of cluster c is much slower than the other members (cause: disk)"
+              runbook: "docs/operating/monitoring.md, section Slow members: `dynamo-ray status` says what to check."
   - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
     interval: 15s
     input_series:

@@ -1,4 +1,4 @@
-"""Tests of what errors, `status`, the live page and the metrics say of dead data and clocks."""
+"""Tests of what errors, `status`, the live page and the metrics advise about a cluster."""
 
 from __future__ import annotations
 
@@ -126,3 +126,16 @@ def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
         await client.put("new", b"v", w=3)
 
     run(scenario())
+
+
+def test_slow_member_is_named_everywhere_and_the_cluster_stays_healthy() -> None:
+    nodes = node("n1", fsync_ms=1.0), node("n2", fsync_ms=750.0), node("n3", fsync_ms=1.0)
+    taken = sample(1, *nodes)
+    warnings, page = said(taken)
+    for text in warnings, page:
+        assert text.count("n2 is slow because of its disk: an fsync takes 750 ms") == 1
+    assert page.startswith("warn n2 is slow; reads and writes go on.")
+    shown = taken.status.to_dict()
+    assert shown["healthy"] and [one["cause"] for one in shown["slow_members"]] == ["disk"]
+    rows = [taken.numbers()[one.name].get("dynamo_member_slow") for one in nodes]
+    assert rows == [None, [["disk", 1]], None]

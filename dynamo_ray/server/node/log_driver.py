@@ -61,6 +61,10 @@ class LogDriver(Writer[Persist]):
         """True if the log has records that are not yet known to be fsynced."""
         return self.node.synced < self.storage.appended
 
+    @property
+    def is_syncing(self) -> bool:
+        return self._syncing is not None
+
     def sync(self) -> None:
         self._sync_due = True
         if self._syncing is None:

@@ -154,6 +154,11 @@ class RegisterStore:
         if self.log is not None and (self.log.is_snapshot_overdue or self.snapshots.is_tight()):
             self._maybe_snapshot()
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a thread is writing to the disk, or fsyncing."""
+        return self._writer.is_busy
+
     def status(self) -> dict[str, Any]:
         return {
             "keys": sum(len(of) - (META_KEY in of) for of in self.maps),

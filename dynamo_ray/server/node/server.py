@@ -53,6 +53,7 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
+from dynamo_ray.server.node.fsync_watch import FsyncWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
@@ -104,6 +105,7 @@ class NodeServer(Member):
         self.log = log = LogDriver(self, self.node, storage, self.perform)
         self._appends = log.waiting
         self._registers = registers
+        self._fsyncs = FsyncWatch(log, registers)
         self._exact_keys = ExactKeyDriver(self, log, registers)
         self.disk_check = DiskCheckDriver(self, log, registers, self._on_disk_check)
         self._close_task: asyncio.Task[None] | None = None
@@ -374,6 +376,7 @@ class NodeServer(Member):
     def on_tick(self) -> None:
         if self._closing:
             return
+        self._fsyncs.on_tick()
         self.disk_check.on_tick()
         if self.disk_check.may_serve:
             self._tick_node()
@@ -467,6 +470,7 @@ class NodeServer(Member):
             "hints": {self._name(o): replica.hints.count_for(o) for o in replica.hints.owners()},
             "repair": self.node.repair_status(),
             "log_bytes": self.storage.log_bytes,
+            "fsync_ms": self._fsyncs.ms(),
             "recovery": self.storage.recovery,
             **self._exact_keys.status(),
             **self.housekeeping.status(),
