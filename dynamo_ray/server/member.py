@@ -67,6 +67,9 @@ CONNECT_POLL_S = 0.005
 # Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two
 # requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
+# Ticks come a little early, or they could always miss a stall with a round period, such as that of
+# a CPU limit. Pings do the same, so that one wake-up still serves both.
+DRIFT = 0.97
 
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -111,7 +114,7 @@ class Member:
             max_frame_bytes=limits.frame_bytes,
             max_in_flight=limits.in_flight,
             max_out_bytes=limits.queued_bytes,
-            interval_s=times.heartbeat_s,
+            interval_s=times.heartbeat_s * DRIFT,
             missed_pings=20,
             backoff_max_s=RETRY_S,
             encrypt=encrypt,
@@ -415,7 +418,7 @@ class Member:
                 peer.set_address((record.host, record.port))
         self.detector.watch(self.peers, runtime.monotonic())
         for peer in self.peers.values():
-            peer.ping_every(self.detector.beat_s, self._phase_s)
+            peer.ping_every(self.detector.beat_s * DRIFT, self._phase_s)
 
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
         hooks = Hooks(
@@ -479,7 +482,7 @@ class Member:
             except Exception as error:
                 stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            wait_s = until_next_tick(tick_s, self._phase_s)
+            wait_s = until_next_tick(tick_s * DRIFT, self._phase_s)
             due = runtime.monotonic() + wait_s
             await asyncio.sleep(wait_s)
             self._stalls.on_tick(runtime.monotonic(), due)
