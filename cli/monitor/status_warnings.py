@@ -12,6 +12,8 @@ from .. import render
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
 
+SILENT = "its process hangs or is overloaded; check its machine"
+
 
 def have_exact(nodes: Sequence[NodeStatus]) -> bool:
     return any(node.exact.get("keys") for node in nodes)
@@ -24,7 +26,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     remarks = []
     for node in known.nodes:
         if node.state != "up":
-            why = why_down(known, node)
+            why = SILENT if node.state == "silent" else why_down(known, node)
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
         remarks += _resource_warnings(node, room_advice(known, node))

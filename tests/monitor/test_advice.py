@@ -128,6 +128,11 @@ def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
     run(scenario())
 
 
+def test_silent_node_is_explained() -> None:
+    warnings, _ = said(sample(1, node("n1"), NodeStatus("n2", "silent"), node("n3")))
+    assert "n2 is silent: its process hangs" in warnings
+
+
 def test_slow_member_is_named_everywhere_and_the_cluster_stays_healthy() -> None:
     nodes = node("n1", fsync_ms=1.0), node("n2", fsync_ms=750.0), node("n3", fsync_ms=1.0)
     taken = sample(1, *nodes)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.membership.health import Statuses
 
-RATIO = 4  # to the median of the others
+RATIO = 3  # to the median of the others
 MIN_STALL_MS = 20.0
 MIN_FSYNC_MS = 60.0
 STUCK_FSYNC_MS = 5000.0  # too long for any disk, so it needs no comparison
@@ -39,9 +39,10 @@ def slow_members(nodes: Statuses, coordinators: Statuses) -> list[SlowMember]:
 
 
 def _disks(nodes: Statuses) -> Iterator[SlowMember]:
-    fsyncs = _figures(nodes, "fsync_ms")
+    fsyncs, stalls = _figures(nodes, "fsync_ms"), _figures(nodes, "stall_ms")
     for name, own in fsyncs.items():
-        if own < MIN_FSYNC_MS:
+        # On an overloaded machine, the time of an fsync includes the wait for a processor.
+        if own < MIN_FSYNC_MS or own < (_median_without(name, stalls) or 0.0):
             continue
         usual = _median_without(name, fsyncs)
         if own >= (STUCK_FSYNC_MS if usual is None else RATIO * usual):

@@ -37,7 +37,10 @@ NAMED: dict[str, tuple[Reports, dict[str, str]]] = {
 }
 NOBODY: dict[str, Reports] = {
     "short delays": {"n2": {"stall_ms": 15, "fsync_ms": 50}},
-    "an overloaded machine": each(NODES + COORDINATORS, stall_ms=30) | {"n2": {"stall_ms": 90}},
+    "an overloaded machine": each(NODES + COORDINATORS, stall_ms=30) | {"n2": {"stall_ms": 80}},
+    "fsyncs that wait for a processor": (
+        each(NODES + COORDINATORS, stall_ms=200) | {"n2": {"stall_ms": 200, "fsync_ms": 90}}
+    ),
     "overloaded coordinators": each(COORDINATORS, stall_ms=50),
     "slow disks": each(NODES, fsync_ms=300) | {"n2": {"fsync_ms": 750}},
     "slow disks, most of them idle": IDLE | each(("n1", "n2"), fsync_ms=750),
