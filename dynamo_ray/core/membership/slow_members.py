@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from statistics import median
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.health import Statuses
@@ -94,8 +93,9 @@ def _figures(statuses: Statuses, field: str) -> dict[str, float]:
 
 
 def _median_without(name: str, figures: Mapping[str, float]) -> float | None:
-    others = [figure for other, figure in figures.items() if other != name]
-    return median(others) if others else None
+    others = sorted(figure for other, figure in figures.items() if other != name)
+    middle = len(others) // 2
+    return (others[middle] + others[~middle]) / 2 if others else None
 
 
 def _beside(own_ms: float, usual_ms: float | None) -> str:

@@ -53,13 +53,12 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
-from dynamo_ray.server.node.fsync_watch import FsyncWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.server.node.inline_writes import InlineWrites
 from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.server.node.metrics import NodeMetrics
+from dynamo_ray.server.node.metrics import FsyncWatch, NodeMetrics
 from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
