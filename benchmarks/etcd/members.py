@@ -56,7 +56,7 @@ def three_members(*options: str) -> Iterator[Members]:
         yield members
 
 
-async def connect_to_leader(members: Members) -> tuple[int, Client]:
+async def connect_to_leader(members: Members, answer_s: float = ANSWER_S) -> tuple[int, Client]:
     """Wait until a living member leads. Return its port, and a client connected to it."""
     loop, deadline = asyncio.get_running_loop(), time.monotonic() + ELECTION_S
     while time.monotonic() < deadline:
@@ -64,7 +64,7 @@ async def connect_to_leader(members: Members) -> tuple[int, Client]:
             with suppress(ConnectionError, TimeoutError), ExitStack() as unless_leader:
                 _, client = await loop.create_connection(Client, HOST, port)
                 unless_leader.callback(client.close)
-                if (await asyncio.wait_for(client.status(), ANSWER_S)).is_leader:
+                if (await asyncio.wait_for(client.status(), answer_s)).is_leader:
                     unless_leader.pop_all()
                     return port, client
         await asyncio.sleep(POLL_S)

@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import uvloop
 
 from benchmarks.etcd.client import Client
-from benchmarks.etcd.members import POLL_S, Members, connect_to_leader, three_members
+from benchmarks.etcd.members import HOST, POLL_S, Members, connect_to_leader, three_members
+from benchmarks.failover.schedule import RECOVER_S
 from benchmarks.failover.sentinel import DOWN_AFTER_MS, RETRY_FOR_S
+
+# A hung leader closes no connection, so the client gives it up when the followers do.
+CALL_S = DOWN_AFTER_MS / 1000
+STATUS_S = 0.1
 
 
 class Etcd:
     """etcd with blocking calls. A call that fails is repeated at the leader for RETRY_FOR_S."""
 
     errors: tuple[type[Exception], ...] = (TimeoutError,)
+    has_siblings = False
 
     def __init__(self, members: Members, loop: asyncio.AbstractEventLoop) -> None:
         self._members, self._run = members, loop.run_until_complete
@@ -30,15 +36,28 @@ class Etcd:
         self._run(self._retried(Client.put, key, value))
 
     def put_many(self, values: Mapping[bytes, bytes]) -> None:
-        self._run(self._retried(Client.put_many, values))
+        self._run(self._retried(Client.put_many, values, call_s=RETRY_FOR_S))
 
     def values_of(self, keys: Sequence[bytes]) -> list[Sequence[bytes | None]]:
-        return [(value,) for value in self._run(self._retried(Client.get_many, keys))]
+        found = self._run(self._retried(Client.get_many, keys, call_s=RETRY_FOR_S))
+        return [(value,) for value in found]
 
     def kill(self, role: str) -> None:
         """Kill the "leader" or a "follower"."""
-        follower = min(self._members.keys() - {self._leader})
-        self._members[self._leader if role == "leader" else follower].kill()
+        self._members[self._port_of(role)].kill()
+
+    def pid_of(self, role: str) -> int:
+        return self._members[self._port_of(role)].pid
+
+    def _port_of(self, role: str) -> int:
+        return self._leader if role == "leader" else min(self._members.keys() - {self._leader})
+
+    def wait_until_healthy(self) -> None:
+        """Wait until every member has caught up, and connect to the leader again."""
+        for port in self._members:
+            self._run(asyncio.wait_for(_read_at(port), RECOVER_S))
+        self._client.close()
+        self._leader, self._client = self._run(connect_to_leader(self._members))
 
     def count_dead(self) -> int:
         return sum(member.poll() is not None for member in self._members.values())
@@ -46,15 +65,29 @@ class Etcd:
     def close(self) -> None:
         self._client.close()
 
-    async def _retried(self, call: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    async def _retried(
+        self, call: Callable[..., Awaitable[Any]], *arguments: Any, call_s: float = CALL_S
+    ) -> Any:
         async with asyncio.timeout(RETRY_FOR_S):
             while True:
                 try:
-                    return await call(self._client, *arguments)
-                except ConnectionError:
+                    async with asyncio.timeout(call_s):
+                        return await call(self._client, *arguments)
+                except (ConnectionError, TimeoutError):
                     self._client.close()
                 await asyncio.sleep(POLL_S)
-                self._leader, self._client = await connect_to_leader(self._members)
+                self._leader, self._client = await connect_to_leader(self._members, STATUS_S)
+
+
+async def _read_at(port: int) -> None:
+    """Make a linearizable read at one member, which answers once it has all committed writes."""
+    while True:
+        with suppress(ConnectionError):
+            _, client = await asyncio.get_running_loop().create_connection(Client, HOST, port)
+            with closing(client):
+                await client.get(b"any")
+                return
+        await asyncio.sleep(POLL_S)
 
 
 @contextmanager

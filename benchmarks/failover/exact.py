@@ -15,6 +15,8 @@ from benchmarks.failover.dynamo import Dynamo
 class ExactKeys(Dynamo):
     """A cluster whose exact keys are read, and written unconditionally."""
 
+    has_siblings = False
+
     def get(self, key: bytes) -> bytes:
         assert self._client.exact.get(key).value, "a get has found no value"
         return b""

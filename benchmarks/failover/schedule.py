@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from time import perf_counter
 from typing import Any, Protocol
@@ -17,6 +18,7 @@ from benchmarks.workloads import KEYS_PER_CALL, VALUE_BYTES
 
 SPIN_S = 150e-6  # a sleep may end this late, which would count as the store's latency
 MAX_LAG_S = 30.0
+RECOVER_S = 60.0  # the longest wait for the servers to be healthy again
 
 
 class Store(Protocol):
@@ -42,17 +44,26 @@ class Run:
     longest_pause_s: float = 0.0  # between two successful answers
     failed: int = 0
     lost: int = 0
+    siblings: int | None = None  # the keys that have several values afterwards
+    # When each call was due, in seconds into the run, and its latency.
+    timeline: list[tuple[float, float]] = field(default_factory=list)
 
 
-def run_schedule(store: Store, keys: Sequence[bytes], period_s: float) -> Run:
+def run_schedule(
+    store: Store,
+    keys: Sequence[bytes],
+    period_s: float,
+    fault: AbstractContextManager[None] | None = None,
+    recover: Callable[[], None] = lambda: None,
+) -> Run:
     """Get and then put one key in each period, and count the acknowledged puts that were lost.
 
-    The keys must be distinct. Raises TimeoutError if the store falls MAX_LAG_S behind.
+    The calls are made inside `fault`, and `recover` is called before the count. The keys must be
+    distinct. Raises TimeoutError if the store falls MAX_LAG_S behind.
     """
     run = Run()
     values = [os.urandom(VALUE_BYTES) for _ in keys]
     acknowledged: dict[bytes, bytes] = {}
-    began = answered = perf_counter()
 
     def timed(
         due: float, latencies: list[float], call: Callable[..., Any], *arguments: Any
@@ -63,19 +74,27 @@ def run_schedule(store: Store, keys: Sequence[bytes], period_s: float) -> Run:
             result = call(*arguments)
         except store.errors:
             latencies.append(perf_counter() - due)
+            run.timeline.append((due - began, latencies[-1]))
             run.failed += 1
             return False, None
         now = perf_counter()
         latencies.append(now - due)
+        run.timeline.append((due - began, now - due))
         run.longest_pause_s, answered = max(run.longest_pause_s, now - answered), now
         return True, result
 
-    for number, (key, value) in enumerate(zip(keys, values, strict=True)):
-        due = began + number * period_s
-        was_read, context = timed(due, run.gets_s, store.get, key)
-        if was_read and timed(due + period_s / 2, run.puts_s, store.put, key, value, context)[0]:
-            acknowledged[key] = value
-    run.longest_pause_s = max(run.longest_pause_s, perf_counter() - answered)
+    with fault or nullcontext():
+        began = answered = perf_counter()
+        for number, (key, value) in enumerate(zip(keys, values, strict=True)):
+            due = began + number * period_s
+            was_read, context = timed(due, run.gets_s, store.get, key)
+            if (
+                was_read
+                and timed(due + period_s / 2, run.puts_s, store.put, key, value, context)[0]
+            ):
+                acknowledged[key] = value
+        run.longest_pause_s = max(run.longest_pause_s, perf_counter() - answered)
+    recover()
     run.lost = _count_lost(store, acknowledged)
     return run
 
@@ -90,10 +109,16 @@ def _wait_until(due: float) -> None:
         pass
 
 
+def count_siblings(store: Store, keys: Sequence[bytes]) -> int:
+    """Return how many of the keys have several values."""
+    return sum(len(values) > 1 for _, values in _read(store, keys))
+
+
 def _count_lost(store: Store, acknowledged: dict[bytes, bytes]) -> int:
-    keys, lost = list(acknowledged), 0
+    return sum(acknowledged[key] not in values for key, values in _read(store, list(acknowledged)))
+
+
+def _read(store: Store, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Sequence[bytes | None]]]:
     for at in range(0, len(keys), KEYS_PER_CALL):
         batch = keys[at : at + KEYS_PER_CALL]
-        found = zip(batch, store.values_of(batch), strict=True)
-        lost += sum(acknowledged[key] not in values for key, values in found)
-    return lost
+        yield from zip(batch, store.values_of(batch), strict=True)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from benchmarks.failover.schedule import RECOVER_S
 from benchmarks.peers import RedisServers, free_port, require_redis, until, wait_for_replicas
 from dynamo_ray.core.settings import Times
 
@@ -23,11 +24,13 @@ RETRY_EVERY_S, RETRY_FOR_S = 0.01, 10.0
 class WatchedRedis:
     """Redis through redis-py's Sentinel client. A call that fails is repeated for RETRY_FOR_S."""
 
-    def __init__(self, servers: RedisServers, master: Any) -> None:
+    has_siblings = False
+
+    def __init__(self, servers: RedisServers, watchers: Any, master: Any) -> None:
         import redis
 
         self.errors: tuple[type[Exception], ...] = (redis.ConnectionError, redis.TimeoutError)
-        self._servers, self._master = servers, master
+        self._servers, self._watchers, self._master = servers, watchers, master
 
     def get(self, key: bytes) -> None:
         assert self._retried(self._master.get, key), "a get has found no value"
@@ -46,7 +49,33 @@ class WatchedRedis:
 
     def kill(self, role: str) -> None:
         """Kill the "master" or a "replica"."""
-        self._servers.kill(self._servers.ports[0 if role == "master" else -1])
+        self._servers.kill(self._port_of(role))
+
+    def pid_of(self, role: str) -> int:
+        with _client_of(self._port_of(role)) as server:
+            return int(server.info("server")["process_id"])
+
+    def _port_of(self, role: str) -> int:
+        master = int(self._watchers.discover_master(SERVICE)[1])
+        return master if role == "master" else max(set(self._servers.ports) - {master})
+
+    def wait_until_healthy(self) -> None:
+        """Wait until the master has two replicas, of which one may be a former master."""
+        until(self._is_whole, "Redis to have a master and two replicas", RECOVER_S)
+        self._master.connection_pool.disconnect()  # it may be connected to the former master
+        wait_for_replicas(self._master)
+
+    def _is_whole(self) -> bool:
+        masters = set()
+        for watcher in self._watchers.sentinels:
+            master, replicas = watcher.sentinel_master(SERVICE), watcher.sentinel_slaves(SERVICE)
+            masters.add(master["port"])
+            links = [
+                (one["flags"], one["master-link-status"], one["master-port"]) for one in replicas
+            ]
+            if master["flags"] != "master" or links != [("slave", "ok", master["port"])] * 2:
+                return False
+        return len(masters) == 1
 
     def count_dead(self) -> int:
         return len(self._servers.ports) - 1 - self._master.info("replication")["connected_slaves"]
@@ -68,6 +97,7 @@ class WatchedRedis:
             except self.errors:
                 if time.monotonic() > deadline:
                     raise
+            self._master.connection_pool.disconnect()  # to ask the Sentinels for the master again
             time.sleep(RETRY_EVERY_S)
 
 
@@ -92,7 +122,7 @@ def watched_redis() -> Iterator[WatchedRedis]:
         for watcher in watchers.sentinels:
             stack.enter_context(watcher)
         until(lambda: all(map(_is_ready, watchers.sentinels)), "the Sentinels to meet", 30)
-        yield WatchedRedis(servers, stack.enter_context(watchers.master_for(SERVICE)))
+        yield WatchedRedis(servers, watchers, stack.enter_context(watchers.master_for(SERVICE)))
 
 
 def _client_of(port: int) -> Any:

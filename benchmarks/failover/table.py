@@ -1,55 +1,76 @@
-"""Formats the results as a Markdown table, with one column for each store and fault."""
+"""Formats the results as a Markdown table, with one row for each store and fault."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from benchmarks.failover.faults import Fault
 from benchmarks.failover.schedule import Run
-from benchmarks.report import number, percentile
+from benchmarks.report import number, percentile, times
 from benchmarks.workloads import KEYS_PER_CALL
+
+HEADS = (
+    "",
+    "get p50 / p99.9, ms",
+    "put p50 / p99.9, ms",
+    "p99.9 beside healthy",
+    "failed",
+    "puts lost",
+    "keys with siblings",
+)
 
 
 @dataclass
-class Column:
-    """All rounds of one store with one fault, or without any."""
+class Results:
+    """All rounds of one store: its runs by fault, where None is healthy, and its batched gets."""
 
-    runs: list[Run] = field(default_factory=list)
+    runs: dict[Fault | None, list[Run]] = field(default_factory=dict)
     batches_s: list[float] = field(default_factory=list)
 
-    def cells(self) -> dict[str, str]:
-        """Return the text for each row. Percentiles are those of all rounds together."""
-        gets = [one for run in self.runs for one in run.gets_s]
-        puts = [one for run in self.runs for one in run.puts_s]
-        return {
-            "get, median": _time(percentile(gets, 500)),
-            "get, 99.9th percentile": _time(percentile(gets, 999)),
-            "put, median": _time(percentile(puts, 500)),
-            "put, 99.9th percentile": _time(percentile(puts, 999)),
-            "longest pause": _time(max(run.longest_pause_s for run in self.runs)),
-            "failed operations": f"{sum(run.failed for run in self.runs):,}",
-            "acknowledged puts lost": f"{sum(run.lost for run in self.runs):,}",
-            f"get of {KEYS_PER_CALL:,} keys, median": (
-                _time(median(self.batches_s)) if self.batches_s else ""
-            ),
-        }
+
+def table(stores: Mapping[str, Results]) -> list[str]:
+    """Return the table's lines, then each row's pause in each round, and the batched gets."""
+    lines = [_line(HEADS), "|---" * len(HEADS) + "|"]
+    pauses, batches = ["", "Longest pause in each round, ms:"], []
+    for name, results in stores.items():
+        for fault, runs in results.runs.items():
+            row = f"{name}, {fault or 'healthy'}"
+            lines.append(_line([row, *_cells(runs, results.runs[None])]))
+            pauses.append(f"- {row}: {'; '.join(_ms(run.longest_pause_s) for run in runs)}")
+        if results.batches_s:
+            batches.append(f"- {name}: {_ms(median(results.batches_s))}")
+    if batches:
+        batches[:0] = "", f"Median get of {KEYS_PER_CALL:,} keys, ms:"
+    return lines + pauses + batches
 
 
-def table(columns: dict[str, Column]) -> list[str]:
-    """Return the table's lines, and then a line for each column with the pause in each round."""
-    cells = [column.cells() for column in columns.values()]
-    lines = [_line(["", *columns]), "|---" * (len(columns) + 1) + "|"]
-    lines += [_line([row, *(one[row] for one in cells)]) for row in cells[0] if cells[0][row]]
-    lines += ["", "Longest pause in each round:"]
-    for name, column in columns.items():
-        lines.append(f"- {name}: {', '.join(_time(run.longest_pause_s) for run in column.runs)}")
-    return lines
+def _cells(runs: Sequence[Run], healthy: Sequence[Run]) -> list[str]:
+    tail_s, usual_s = _tail_s(runs), _tail_s(healthy)
+    siblings = [run.siblings for run in runs if run.siblings is not None]
+    return [
+        *(f"{_ms(percentile(its, 500))} / {_ms(percentile(its, 999))}" for its in _pooled(runs)),
+        f"{times(tail_s / usual_s)} ×" if tail_s and usual_s else "–",
+        f"{sum(run.failed for run in runs):,}",
+        f"{sum(run.lost for run in runs):,}",
+        f"{sum(siblings):,}" if siblings else "",
+    ]
+
+
+def _pooled(runs: Sequence[Run]) -> tuple[list[float], list[float]]:
+    """Return the latencies of the gets and of the puts of all rounds."""
+    return [s for run in runs for s in run.gets_s], [s for run in runs for s in run.puts_s]
+
+
+def _tail_s(runs: Sequence[Run]) -> float | None:
+    """Return the 99.9th percentile of the gets or of the puts, whichever is higher."""
+    return max(filter(None, (percentile(its, 999) for its in _pooled(runs))), default=None)
 
 
 def _line(cells: Iterable[str]) -> str:
     return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells)
 
 
-def _time(seconds: float | None) -> str:
-    return "–" if seconds is None else f"{number(seconds * 1000)} ms"
+def _ms(seconds: float | None) -> str:
+    return number(None if seconds is None else seconds * 1000)
