@@ -38,14 +38,19 @@ async def _counts(members: Sequence[str], token: str) -> Counter[str]:
     await asyncio.sleep(SETTLE_S)
     counts = Counter[str]()
     for address in members:
-        connection = await connect(*parse_address(address), credentials_of(token))
-        try:
-            _, fields = await connection.request(STATUS, (), ANSWER_S)
-        finally:
-            connection.close()
-        metrics = json.loads(fields[0])["metrics"]
+        metrics = await metrics_of(address, token)
         for name in (*OF_COORDINATORS, OF_NODES[0]):
             counts[name] += sum(row[-1] for row in metrics.get(name, ()))
         for kind, (_, *buckets) in metrics.get(OF_NODES[1], ()):
             counts[OF_NODES[1]] += sum(buckets) if kind in NODE_KINDS else 0
     return counts
+
+
+async def metrics_of(address: str, token: str) -> dict[str, Any]:
+    """Return the metrics of the member at `address`, by name."""
+    connection = await connect(*parse_address(address), credentials_of(token))
+    try:
+        _, fields = await connection.request(STATUS, (), ANSWER_S)
+    finally:
+        connection.close()
+    return dict(json.loads(fields[0])["metrics"])

@@ -1,0 +1,63 @@
+"""Tests that the overload benchmark counts siblings and failures, and compares round by round."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from benchmarks.failover.schedule import Run
+from benchmarks.overload import loads
+from benchmarks.overload.__main__ import measure
+from benchmarks.overload.loads import Load, Turn
+from benchmarks.overload.table import table
+from benchmarks.ratios.checkout import worker_of
+from dynamo_ray import DynamoError
+
+
+class Scripted:
+    """A client whose second key has siblings, and whose third cannot be written."""
+
+    async def get(self, key: str) -> SimpleNamespace:
+        return SimpleNamespace(values=[b"v"] * (1 + (key == "a:1")), context=key)
+
+    async def put(self, key: str, value: bytes, context: str) -> None:
+        assert context == key
+        if key == "a:2":
+            raise DynamoError("refused")
+
+
+def test_caller_counts_puts_siblings_and_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loads, "perf_counter", count().__next__)
+    counts = Counter[str]()
+    asyncio.run(loads.call(Scripted(), "a", False, 5, counts))
+    assert counts == Counter(puts=4, siblings=1, failed=1)
+
+
+def test_checkouts_take_turns_in_changing_order() -> None:
+    asked: list[str] = []
+    workers = [lambda *_: asked.append("a"), lambda *_: asked.append("b")]
+    measure(workers, [Load(False)], rounds=2, seconds=1)
+    assert "".join(asked) == "ab" + "ab" + "ba"
+
+
+def test_table_compares_the_throughput_of_each_round() -> None:
+    def turns(*puts: int) -> dict[Load, list[Turn]]:
+        light = Run([0.001] * 100)
+        return {Load(False): [Turn(2, Counter(puts=n, hedged=6, siblings=1), light) for n in puts]}
+
+    assert table(turns(900, 1100, 4000), turns(1000, 1000, 8000))[2] == (
+        "| get and put | this | 550 | 0.90 × (0.50–1.10) | 3.00 | 3 | 0 | 1.00 / 1.00 |"
+    )
+
+
+@pytest.mark.slow
+def test_worker_saturates_a_real_cluster() -> None:
+    load = Load(False, has_hogs=True)
+    with worker_of(sys.executable, "benchmarks.overload.worker") as ask:
+        [turn] = measure([ask], [load], rounds=1, seconds=5)[0][load]
+    assert turn.counts["puts"] and turn.afterwards.puts_s and not turn.afterwards.lost
