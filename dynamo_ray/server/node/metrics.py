@@ -1,4 +1,4 @@
-"""Latency and refusal metrics for the requests that a storage node gets from other members."""
+"""Metrics of a storage node: the latency and refusals of members' requests, and its fsync times."""
 
 from __future__ import annotations
 
