@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import secrets
@@ -278,3 +279,21 @@ def _report(session: pytest.Session, lines: list[str]) -> None:
         terminal.stats.setdefault("error", []).append(report)
     if session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+@pytest.fixture(autouse=True)
+def _patient_in_real_time(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep a busy test machine from causing hedges, except in simulations and on Ray."""
+    from dynamo_ray.core.lateness import Lateness
+    from dynamo_ray.process import runtime
+
+    usual = Lateness.usual_s
+
+    def usual_s(self: Lateness[Any]) -> float:
+        is_real = runtime.monotonic is time.monotonic and asyncio._get_running_loop() is not None
+        return max(usual.fget(self), 0.2 * is_real)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("ray") is None:
+            patch.setattr(Lateness, "usual_s", property(usual_s))
+        yield

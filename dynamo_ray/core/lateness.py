@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from math import inf
-from statistics import median_low
 from typing import Generic, TypeVar
 
 MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
@@ -68,7 +67,8 @@ class Lateness(Generic[M]):
         if self._usual_s is None:
             since = max(one.step_at for one in self._peaks.values()) - RECENT_S
             peaks_s = [max(one.took_s) for one in self._peaks.values() if one.step_at >= since]
-            self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * median_low(peaks_s)))
+            median_s = sorted(peaks_s)[(len(peaks_s) - 1) // 2]  # of two, the quicker one
+            self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * median_s))
         return self._usual_s
 
     def distance_s(self, member: M) -> float:

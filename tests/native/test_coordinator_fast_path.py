@@ -85,10 +85,10 @@ class Cluster:
             self.server._fast_path = None
         # The fast path counts requests and the slow path groups, so disable the concurrency limit.
         self.server.coordinator._limit.size = 1 << 40
+        # The fast path reports latencies only at each tick, so keep the first estimate on both.
+        self.server.coordinator.speculation.lateness.on_answer = ignore
         self.suspected: frozenset[bytes] = frozenset()
-        self.server.detector = SimpleNamespace(  # type: ignore[assignment]
-            silence_s=lambda node, now: 10.0
-        )
+        self.server.detector = SimpleNamespace()  # type: ignore[assignment]
         self.answers: list[tuple[int, Any]] = []
         # All messages sent to nodes, without their call ids and deadlines.
         self.said: list[tuple[bytes, bytes]] = []
@@ -227,6 +227,8 @@ class Cluster:
 
     def tick(self) -> None:
         self.server.on_tick()
+        if self.server._fast_path is not None:
+            self.server._fast_path._late._on_timer(self.clock.now)
         self.server.ordinary._wake()
         self.gather_all()
 
@@ -305,7 +307,6 @@ class Expiries(list[int]):
 
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
     answers = sorted(cluster.answers, key=lambda one: one[0])
-    # Later deadlines depend on node latencies, which the fast path reports only at each tick.
     expiries = Expiries(sorted(cluster.expiries[:20]))
     return (
         answers,
@@ -394,7 +395,7 @@ def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until
             1,
             ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO),
         )
-        for after_s, mints, left in ((0.1, 1, 0), (0.3, 1, 1), (0.36, 2, 1), (0.8, 2, 1)):
+        for after_s, mints, left in ((0.09, 1, 0), (0.11, 2, 1), (0.8, 2, 1)):
             clock.now = NOW_MS / 1000 + after_s
             cluster.tick()
             sent = [frame for _, frame in cluster.said if frame[HEADER_BYTES + 1] == Mint.KIND]
@@ -754,6 +755,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
             if not is_begun:
                 assert native.in_flight == 0
                 continue
+            native.has_timer = True
             first = native.end()
             cluster.gather_all()
             replies = [

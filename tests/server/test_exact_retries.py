@@ -66,7 +66,7 @@ def test_stopping_coordinator_finishes_linearizable_operations_in_flight(tmp_pat
             await until(lambda: registers.asked)
             await cluster.end_coordinator("c1")
             assert await adding == 1
-            assert len(registers.asked) == 1
+            assert len({one.ids[0] for one in registers.asked}) == 1
 
     run(scenario())
 

@@ -609,7 +609,10 @@ def test_client_picks_among_connected_coordinators_round_robin() -> None:
         assert channels.ordered()[0] is firsts[-1], "the slow path should choose the same one"
     assert firsts == [ways["c2"], ways["c1"]] * 2
     channels.deprioritize(ways["c1"], lambda: False)
-    assert channels.first() is None, "the slow path should check the coordinators' health"
+    for _ in range(2):
+        assert channels.first() is channels.ordered()[0] is ways["c2"]
+    channels.deprioritize(ways["c2"], lambda: False)
+    assert channels.first() is None, "the slow path should choose among unhealthy coordinators"
 
 
 @needs_fast_path

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_ray.core.client.hedging import BURST, Hedging
-from dynamo_ray.core.lateness import MIN_LATE_S
+from dynamo_ray.core.lateness import MAX_SLOW_S, MIN_LATE_S
 
 
 def client_at(answer_s=0.001, **distances_s):
@@ -24,7 +24,7 @@ def test_request_is_hedged_only_if_another_coordinator_is_healthy():
     assert not hedging.try_hedge("a", ["a"], 1.0) and not hedging.slow(1.0)
     assert hedging.try_hedge("a", ["a", "b"], 1.0) and hedging.slow(9.0) == {"a"}
     hedging.on_ping("a", 8.0, 9.0)
-    assert not hedging.slow(9.0)
+    assert not hedging.slow(9.0 + MAX_SLOW_S)
 
 
 def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():

@@ -506,6 +506,18 @@ bulk_break(
     "a refused round does not wait for a silent owner", BulkProposer.on_tick, "is_stuck or ", ""
 )
 bulk_break(
+    "an outbid round does not wait for a silent owner",
+    BulkProposer._on_not_accepted,
+    "_is_outbid(request, reply)",
+    "False",
+)
+bulk_break(
+    "an outbid round of one key does not wait for a silent owner",
+    Proposer._on_vote,
+    "vote.promised and current",
+    "False and current",
+)
+bulk_break(
     "a slow round goes on while the missing owner is down",
     BulkProposer.on_tick,
     "missing > len(down)",

@@ -533,11 +533,31 @@ def proposer_is_replaced(s: BulkStage) -> bool:
     return [reply.failures[0].code for reply in replies] == [Code.UNKNOWN]
 
 
-@scenario("a refused round does not wait for a silent owner")
+@scenario("an outbid round does not wait for a silent owner")
 def only_a_restarted_owner_answers(s: BulkStage) -> bool:
     s.lose_power(1)
     s.only(0, 1)
-    return s.put(0, b"x") is Outcome.DONE
+    began = s.now
+    return s.put(0, b"x") is Outcome.DONE and s.now - began < 30
+
+
+@scenario("a refused round does not wait for a silent owner")
+def owner_refuses_until_it_has_its_votes(s: BulkStage) -> bool:
+    s.only(0, 1)
+    s.nodes[1].owner.acceptor.votes_for = lambda partition: False
+    replies = s.send(0, b"a")
+    s.go(20)
+    del s.nodes[1].owner.acceptor.votes_for
+    s.go(280)
+    return [reply.outcomes for reply in replies if not reply.failures] == [[Outcome.DONE]]
+
+
+@scenario("an outbid round of one key does not wait for a silent owner")
+def only_a_restarted_owner_answers_a_retry(s: BulkStage) -> bool:
+    s.lose_power(1)
+    s.only(0, 1)
+    began = s.now
+    return s.do(0, Kind.PUT, b"x", again=True)[0] is Outcome.DONE and s.now - began < 30
 
 
 @scenario("a slow round goes on while the missing owner is down")
