@@ -21,7 +21,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.embedded import embedded_channel
-from tests.client.blocking.test_direct import wait
+from tests.client.blocking.test_direct import make_callers_patient, wait
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
@@ -177,28 +177,39 @@ def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random
     assert setup.server.coordinator._limit.in_progress == 0
 
 
-def test_threads_coordinate_their_requests_at_the_same_time(setup, monkeypatch):
-    """The loop's wait is made endless, and the nodes answer only once all gets are in flight."""
-    keys = [b"%d" % number for number in range(8)]
-    setup.client.put_many({key: key for key in keys}, w=3)
-    waits = setup.inner.background.loop._waits
-    endless = SimpleNamespace(poll=lambda _, poll=waits._has_events.poll: poll(15_000))
+def test_thread_gets_its_reply_while_the_thread_that_reads_waits_for_other_nodes(
+    setup, monkeypatch
+):
+    """The loop's wait is made endless, so that it cannot take over."""
+    client, hung = setup.client.with_options(r=1), setup.owners(b"stuck")
+    other = next(b"%d" % n for n in range(100) if {*setup.owners(b"%d" % n)} - {*hung})
+    waits, waits_endlessly = setup.inner.background.loop._waits, threading.Event()
+
+    def poll(timeout_ms, real=waits._has_events.poll):
+        is_idle = all(peer.connection.is_idle for peer in setup.server.peers.values())
+        if is_idle and not setup.server.in_flight and not waits_endlessly.is_set():
+            waits_endlessly.set()
+            timeout_ms = 30_000
+        return real(timeout_ms)
+
+    make_callers_patient(monkeypatch)
     monkeypatch.setattr(single_requests, "UNUSED_S", 1000)
-    monkeypatch.setattr(waits, "_has_events", endless)
-
-    def get_all():
-        may_run = threading.Event()
-        setup.threaded.loop.call_soon_threadsafe(may_run.wait, 20)
-        with ThreadPoolExecutor(len(keys)) as pool:
-            gets = [pool.submit(setup.client.get, key) for key in keys]
-            wait(lambda: setup.inner.background.has_calls or in_flight(gets) == len(keys))
-            may_run.set()
-            assert [get.result(20).value for get in gets] == keys
-
-    def in_flight(gets):
-        return getattr(setup.requests.sender, "waiting", 0) + sum(get.done() for get in gets)
-
-    wait(lambda: setup.adopted(get_all) == 0)
+    client.put_many({other: b"value"}, w=3)
+    setup.requests.wants_socket = True
+    monkeypatch.setattr(waits, "_has_events", SimpleNamespace(poll=poll))
+    client.get_many([other])
+    assert waits_endlessly.wait(20)
+    for name in hung:
+        setup.in_cluster(setup.cluster.hang, name)
+    with ThreadPoolExecutor(2) as pool:
+        try:
+            stuck = pool.submit(client.get, b"stuck")
+            wait(lambda: setup.requests.sender.waiting)
+            assert pool.submit(client.get, other).result(10).value == b"value"
+            assert not stuck.done() and setup.requests.sender.has_socket
+        finally:
+            for name in hung:
+                setup.in_cluster(setup.cluster.wake, name)
 
 
 def test_idle_blocking_client_hands_its_socket_io_back_to_the_event_loop(setup):

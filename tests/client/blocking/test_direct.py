@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import math
 import os
 import random
 import signal
@@ -117,6 +118,18 @@ def wait(condition):
         time.sleep(0.001)
 
 
+def make_callers_patient(monkeypatch):
+    """Keep the event loop from taking over requests because they are late."""
+    requests = single_requests.SingleRequests
+
+    def set_timeouts(self, sender, *args, usual=requests._set_timeouts):
+        usual(self, sender, *args)
+        sender.late_s = math.inf
+
+    monkeypatch.setattr(requests, "_set_timeouts", set_timeouts)
+    monkeypatch.setattr(requests, "_poll", lambda self: None)
+
+
 def answer_with_key(message):
     return PutDone([message.keys[0]])
 
@@ -126,6 +139,8 @@ def blocked_loop(setup):
     is_blocked, may_run, has_run = threading.Event(), threading.Event(), threading.Event()
     setup.inner.background.soon(lambda: (is_blocked.set(), may_run.wait(20), has_run.set()))
     assert is_blocked.wait(20)
+    for connection in setup.requests._channels:
+        connection.interceptor.late_s = math.inf  # or a slow machine would need the loop
     try:
         yield
         assert not has_run.is_set(), "the call waited for the event loop"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import math
 import random
 import signal
 import threading
@@ -15,7 +14,6 @@ import pytest
 
 from dynamo_ray.client.blocking import detours
 from dynamo_ray.client.blocking.detours import FIRST_DETOURS, MOST_DETOURS, QUIET_S, Detours
-from dynamo_ray.client.transport import single_requests
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Code, GetDone, PutDone, Refused
@@ -23,7 +21,14 @@ from dynamo_ray.errors import ClosedError
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.peers import Peer
-from tests.client.blocking.test_direct import WRITTEN, Setup, answer_with_key, blocked_loop, wait
+from tests.client.blocking.test_direct import (
+    WRITTEN,
+    Setup,
+    answer_with_key,
+    blocked_loop,
+    make_callers_patient,
+    wait,
+)
 from tests.support.loopback import until
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
@@ -66,7 +71,7 @@ class Threads:
 
 @contextmanager
 def patient_threads(monkeypatch, encrypt=""):
-    monkeypatch.setattr(single_requests.SingleRequests, "_poll", lambda self: None)
+    make_callers_patient(monkeypatch)
     setup = Setup(1000, encrypt)
     setup.borrow()
     made = Threads(setup)
@@ -149,7 +154,6 @@ def test_close_ends_the_operations_of_all_threads(threads):
 
 @pytest.mark.parametrize("before", [[], [b"reader"]], ids=["reader", "other thread"])
 def test_thread_leaves_a_late_operation_to_the_event_loop(threads, before):
-    assert threads.sender.late_s == math.inf
     puts = threads.put(*before)
     threads.sender.late_s = 0.005
     puts |= threads.put(b"late")
@@ -223,7 +227,7 @@ def test_exception_of_a_signal_handler_ends_only_the_interrupted_operation(threa
 
 def test_garbage_collector_does_not_run_while_replies_are_handed_out(threads):
     """It could run any Python code. Without its free list, each result needs a new tuple."""
-    keys, seen = [b"%d" % number for number in range(8)], set()
+    keys, seen = [b"%d" % number for number in range(64)], set()
     gets = [threads.start(threads.setup.client.get, key) for key in keys]
     frames = b"".join(threads.frame(key, GetDone([None], [key], False)) for key in keys)
     usual = gc.get_threshold()
