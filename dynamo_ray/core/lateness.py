@@ -6,7 +6,7 @@ Clients judge coordinators with this, and coordinators judge nodes. Times are mo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Generic, TypeVar
@@ -27,7 +27,7 @@ BUDGET_RATIO = 0.05
 # A hedge costs many times as much as a request that C code serves, so the ratio is not enough.
 MIN_HEDGES_PER_S, MAX_HEDGES_PER_S = 1.0, 50.0
 
-M = TypeVar("M", bound=Hashable)
+M = TypeVar("M")
 
 
 @dataclass(slots=True)
@@ -145,9 +145,11 @@ class Lateness(Generic[M]):
         """Drop what is known about members that are gone."""
         for member in members:
             self._distances_s.pop(member, None)
-            if len(self._peaks) > 1 and self._peaks.pop(member, None):
+            if len(self._peaks) > 1 and member in self._peaks:
+                del self._peaks[member]
                 self._usual_s = None
-            if self._periods.pop(member, None) and member in self.slow:
+            self._periods.pop(member, None)
+            if member in self.slow:
                 self.slow -= {member}
 
 

@@ -6,14 +6,14 @@ that ping is late too. Times are monotonic, in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Iterable
 from typing import Generic, TypeVar
 
 from dynamo_ray.core.lateness import MIN_LATE_S, HedgeBudget, Lateness
 
 BURST = 64
 
-C = TypeVar("C", bound=Hashable)  # what identifies a coordinator
+C = TypeVar("C")  # what identifies a coordinator
 
 
 class Hedging(Generic[C]):

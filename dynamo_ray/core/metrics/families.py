@@ -52,7 +52,7 @@ _OF_COORDINATORS = (
     Family(
         "dynamo_speculative_mints_total",
         COUNTER,
-        "Puts that were also sent to a second owner because the first one was slow",
+        "Puts and exact writes that were also sent to a second owner because the first was late",
     ),
     Family(
         "dynamo_watched_keys",

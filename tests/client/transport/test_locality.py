@@ -10,7 +10,7 @@ from benchmarks.machines.cluster import Cluster
 from benchmarks.machines.cores import new_model
 from benchmarks.machines.load import Load
 from dynamo_ray.client.transport.failover import Request
-from dynamo_ray.core.client import hedging
+from dynamo_ray.core.client import hedging, locality
 from dynamo_ray.core.client.attempts import Attempts
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.ring import partition_of
