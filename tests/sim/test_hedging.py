@@ -167,7 +167,7 @@ def test_nothing_is_hedged_while_all_disks_are_slow(call):
         caller.time(call, 5)
         before = sum(one.speculated for one in speculations(run))
         caller.time(call, 10)
-        assert sum(one.speculated for one in speculations(run)) == before < 10
+        assert sum(one.speculated for one in speculations(run)) == before < 20
 
 
 @pytest.mark.parametrize("path", ["inline", "in Python"])

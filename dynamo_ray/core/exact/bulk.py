@@ -15,7 +15,7 @@ to full rounds if it is refused or times out, or if the replicas change.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -49,6 +49,7 @@ DONE = int(Outcome.DONE)
 class BulkRound:
     to: ReplyTo
     message: Operate
+    accept: Accept
     expires_ms: int
     began_ms: int
     # These four have an entry for each key of the round.
@@ -73,6 +74,8 @@ class BulkProposer(Proposer):
         self.is_enabled = False
         """Whether all nodes have the feature level for bulk rounds."""
         self.rules = BulkRules()
+        self.on_unvoted: Callable[[Accept], None] = lambda accept: None
+        """Called for a round that ends without this node's vote. The others may still accept it."""
         self._bulks: dict[bytes, BulkRound] = {}  # by `Accept.following`
         self._in_bulk: set[KeyRef] = set()
 
@@ -174,7 +177,9 @@ class BulkProposer(Proposer):
             [DONE] * len(rows), list(versions), list(values), list(left_ms), max(clocks)
         )
         votes = {me, *others}, quorum, len(others)
-        bulk = BulkRound(to, message, expires_ms, now_ms, rows, places, prepared, done, *votes)
+        bulk = BulkRound(
+            to, message, accept, expires_ms, now_ms, rows, places, prepared, done, *votes
+        )
         self._bulks[following] = bulk
         self._in_bulk.update(places)
         out: list[Effect] = [Send(node, accept) for node in others]
@@ -238,6 +243,8 @@ class BulkProposer(Proposer):
         """Give up a batched Paxos round, and retry each of its writes in a full round."""
         bulk = self._bulks.pop(id_)
         self._in_bulk.difference_update(bulk.places)
+        if not bulk.has_own_vote:
+            self.on_unvoted(bulk.accept)
         request = bulk.request or PendingRequest(bulk.to, bulk.message, bulk.expires_ms)
         refusals = Counter(at for refused in bulk.refusals for at in set(refused))
         out: list[Effect] = []

@@ -75,7 +75,7 @@ class Healer:
         self._has_demand = self._were_keys_last = False
         # A new node has missed only writes that their proposers report.
         self._suspect(p for p in self._owned() if p not in owner.acceptor.founding)
-        owner.healing = self
+        owner.healing, owner.proposer.on_unvoted = self, self._on_unvoted
 
     # ---- status
 
@@ -151,6 +151,9 @@ class Healer:
         for place, miss in missed_in(request, reply, now_ms):
             if node in self._ring.owners(place[0]):
                 self._reports.to[node].add(place, miss)
+
+    def _on_unvoted(self, accept: Accept) -> None:
+        self.on_unconfirmed(self._me, accept, None, self._proposer.now_ms)
 
     def answer(self, request: HealingRequest, now_ms: int) -> NodeReply:
         """Return the reply to another owner. It holds no votes, so it waits for no fsync."""
