@@ -9,9 +9,11 @@ import pytest
 from dynamo_ray.admin.restore import ClusterInternals, peer_connections
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.admin.verify import verify
+from dynamo_ray.core import lateness
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import Merge, Merged
+from dynamo_ray.core.versions.duplicate_puts import has_marks
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.version import decode, values
 from dynamo_ray.sim.plan import Plan
@@ -309,7 +311,29 @@ def test_clock_of_a_key_that_never_rests_does_not_grow_with_restarts(native):
 
 
 @BOTH
-def test_shared_set_that_never_rests_does_not_grow_with_restarts(native):
+def test_clock_of_a_key_that_never_rests_does_not_grow_with_hedges(native):
+    async def write_for(seconds):
+        for _ in range(2 * seconds):
+            await store.client.put(b"k", b"v", (await store.client.get(b"k")).context)
+            await asyncio.sleep(0.5)
+
+    with simulated(**QUICK, native=native, inline_serving=native) as store:
+        store.call(write_for(2))
+        size, process = store.size(b"k"), store.nodes[0].process
+        for _ in range(3):
+            process.pause()
+            store.cluster.world.after(0.1, None, process.resume)
+            store.call(write_for(3))
+        assert has_marks(store.nodes[1].replica.maps[0][b"k"])
+        store.call(write_for(20))
+        assert store.size(b"k") == size
+
+
+@BOTH
+def test_shared_set_that_never_rests_does_not_grow_with_restarts(monkeypatch, native):
+    # The first put after a restart is late, and its marks have a limit of their own.
+    monkeypatch.setattr(lateness, "MIN_LATE_S", 0.1)
+
     async def change_for(seconds):
         for item in range(seconds):
             await cart.add(item)

@@ -40,7 +40,7 @@ from dynamo_ray.core.versions.version import (
 MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
 # The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
-# never removes the marks of a key that is written constantly.
+# removes no marks while a node is down, and none from a shared value in use.
 MAX_IDLE_MARKS = 64
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)

@@ -133,9 +133,10 @@ def pruning_of(state: State, due: Due) -> Pruning | None:
         return None
     if relies_on_clock(state):
         return _pruning_of_shared(state, [x for x in idle if not is_mark(x)], due.grace_ms)
-    # A mark may be needed for a duplicate at another owner, unless all have the same state.
-    is_busy = changed_ms > due.quiet_ms
-    dates = {x: idle_since_ms(state.clock, x) for x in idle if not (is_busy and is_mark(x))}
+    # A recent mark may be needed for an attempt of its put that is still on its way.
+    is_busy, vector = changed_ms > due.quiet_ms, state.clock.vector
+    recent = {x for x in idle if is_busy and is_mark(x) and vector.get(x, 0) > due.quiet_ms}
+    dates = {x: idle_since_ms(state.clock, x) for x in idle if x not in recent}
     free = [x for x, at in dates.items() if 0 < at <= due.grace_ms or not due.may_be_backed_up(x)]
     if free:
         return Pruning(tuple(free), False, is_busy)

@@ -24,7 +24,7 @@ from hashlib import blake2b
 from zlib import crc32
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Clock, Dot, clock
-from dynamo_ray.core.versions.duplicate_puts import is_mark, marks_of
+from dynamo_ray.core.versions.duplicate_puts import is_mark, marked_puts, marks_of
 from dynamo_ray.core.versions.shared_rows import (
     ARRAY_HEAD_SIZES,
     KNOWN_FORMAT,
@@ -67,8 +67,14 @@ def entries_of(whole: Clock, writers: Collection[bytes]) -> Clock:
 def digest_of_writers(state: bytes, writers: Collection[bytes]) -> bytes:
     """Return a hash of these writers' entries, versions and rows, which most writes leave alone."""
     held = decode(state)
+    entries = entries_of(held.clock, writers)
     versions = tuple(one for one in held.versions if one.dot.writer in writers)
-    own = digest(encode(State(entries_of(held.clock, writers), versions)))
+    own = digest(encode(State(entries, versions)))
+    if puts := marked_puts(entries):
+        # An owner that has a duplicate still needs its marks. Earlier releases overlook that, and
+        # never arrive at this hash.
+        has_duplicate = any(one.put_id in puts for one in held.versions)
+        own = blake2b(own + bytes([has_duplicate]), digest_size=len(own)).digest()
     if not relies_on_clock(held):
         return own
     if (rows := row_checksums(held)) is None:

@@ -39,10 +39,20 @@ def test_date_of_an_entry_is_void_once_its_writer_has_minted_again():
     assert len(with_dates(later, IDLE, 9)) == len(later)
 
 
-def test_marks_of_a_busy_key_stay():
-    marked = with_mark(HELD, mark_of(bytes(16), bytes(16)))
-    assert len(pruning(marked).writers) == 3
-    assert pruning(marked, quiet_ms=49_999) == Pruning(IDLE, only_dates=False, is_busy=True)
+def test_mark_leaves_a_busy_key_once_no_attempt_of_its_put_can_arrive():
+    mark = mark_of(bytes(16), bytes(16))._replace(counter=40_000)
+    marked = with_mark(HELD, mark)
+    assert pruning(marked, quiet_ms=39_999) == Pruning(IDLE, only_dates=False, is_busy=True)
+    assert pruning(marked, quiet_ms=40_000) == Pruning((mark.writer, *IDLE), False, True)
+
+
+def test_owner_with_a_duplicate_does_not_confirm_the_pruning_of_its_mark():
+    duplicate = version(dot("d", 1), b"old")._replace(put_id=b"p" * 16)
+    mark = mark_of(bytes(16), duplicate.put_id)
+    marked = with_mark(HELD, mark)
+    others = merge(marked, state(duplicate))
+    assert digest_of_writers(others, IDLE) == digest_of_writers(marked, IDLE)
+    assert digest_of_writers(others, [mark.writer]) != digest_of_writers(marked, [mark.writer])
 
 
 def test_clock_of_a_shared_value_of_unknown_format_is_pruned_only_after_an_idle_grace_period():
