@@ -71,12 +71,6 @@ def two_owners_crash(roles: Roles) -> list[Fault]:
     return [away, *(Fault("crash", role, at_us=210 * MS, for_us=600 * MS) for role in roles[:2])]
 
 
-def two_owners_lose_power(roles: Roles) -> list[Fault]:
-    away = Fault("split", roles[2], at_us=100 * MS, for_us=900 * MS)
-    lost = [Fault("power", role, at_us=250 * MS, for_us=20 * MS) for role in roles[:2]]
-    return [away, *lost]
-
-
 def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
     """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
@@ -173,7 +167,7 @@ GUARDS = (
         "an owner that doubts a partition does not count towards R",
         nothing_doubted,
         HOT,
-        two_owners_lose_power,
+        one_owner_misses_writes_and_another_loses_its_disk,
         ("keys_found",),
     ),
     Guard(
