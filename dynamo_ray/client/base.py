@@ -31,9 +31,11 @@ class BaseClient:
 
     _exact_options = BatchOptions(0.0)  # those of the last operation on exact keys
 
-    def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
+    def __init__(
+        self, session: Session | SharedSession, resolver: Resolver[Any] | None = None
+    ) -> None:
         super().__init__()
-        self._shared = SharedSession(session)
+        self._shared = session if isinstance(session, SharedSession) else SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
         timeout_s = DefaultTimeout(self._shared.traffic.usual_s)

@@ -10,7 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -22,14 +30,16 @@ import uvloop
 
 from dynamo_ray import codecs
 from dynamo_ray.actors.ray_cluster import address_lookup
-from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
+from dynamo_ray.actors.ray_cluster.process_state import is_connected, is_worker, parents_ray
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.client.blocking.kept_sessions import kept_sessions
 from dynamo_ray.client.bounds import KEY_BYTES, read_into
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
 from dynamo_ray.cluster.running import only_cluster
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import config_from
@@ -83,6 +93,11 @@ class ConnectArguments:
     defaults: tuple[tuple[str, Any], ...] = ()
     origin: tuple[str, str] | None = None
     """The cluster's name and id, if `token` was looked up, and may be looked up again."""
+
+    @property
+    def way(self) -> Hashable:
+        """The arguments that decide which session a client gets."""
+        return self.name, self.address, self.token, self.coordination, self.transport, self.origin
 
 
 # The pickles of earlier releases lack the last fields, which then get their defaults.
@@ -185,16 +200,33 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
 
     async def connected() -> AsyncClient:
         nonlocal known
-        session, location = await _connect_first(arguments, known=known)
-        records = [*serving(session.view), *session.view.nodes().values()]
-        addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
-        known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
-        return _client(arguments, session)
+        shared, known = await _reuse_or_connect(arguments, known)
+        return _client(arguments, shared)
 
     # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
     return Client(
         connected, (client_of, (arguments, True)), lazily, arguments.coordination == "client"
     )
+
+
+async def _reuse_or_connect(
+    arguments: ConnectArguments, known: Location | None
+) -> tuple[SharedSession, Location]:
+    """Return a blocking client's session, and its members' addresses. A Ray worker keeps both."""
+    way = arguments.way
+    if (sessions := kept_sessions()) and (kept := await sessions.reuse(way)):
+        return kept.shared, kept.location
+    session, location = await _connect_first(arguments, known=known)
+    records = [*serving(session.view), *session.view.nodes().values()]
+    addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
+    known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
+    shared = share_session(SharedSession(session))
+    # A name can come to mean another cluster while this session works: in a profile, and for a
+    # channel through Ray, which finds its actor by name.
+    is_stable = arguments.transport == "wire" and (arguments.address or location.details)
+    if is_stable and is_worker() and (sessions := kept_sessions()):
+        sessions.keep(way, shared, known)
+    return shared, known
 
 
 async def open_async(arguments: ConnectArguments) -> AsyncClient:
@@ -222,7 +254,7 @@ async def admin_session(
         await client.close(0)
 
 
-def _client(arguments: ConnectArguments, session: Session) -> AsyncClient:
+def _client(arguments: ConnectArguments, session: Session | SharedSession) -> AsyncClient:
     client = AsyncClient(session, arguments.resolver)
     return client.with_options(**dict(arguments.defaults)) if arguments.defaults else client
 

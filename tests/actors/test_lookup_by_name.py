@@ -44,6 +44,21 @@ def test_client_that_finds_its_cluster_by_name_does_not_stay_attached_to_ray(
         assert client.get(key).value == b"written"
 
 
+@pytest.mark.parametrize("transport", ["wire", "ray"])
+def test_only_a_ray_worker_keeps_its_connections_after_close(
+    cluster: dynamo_ray.Cluster, transport: str
+) -> None:
+    import ray
+
+    def is_kept() -> bool:
+        with dynamo_ray.connect("real", transport=transport) as client:
+            shared = client._inner_client().client._shared
+        return bool(shared._holds)
+
+    assert ray.get(ray.remote(is_kept).remote(), timeout=100) == (transport == "wire")
+    assert not is_kept()
+
+
 def test_misspelled_cluster_name_gets_suggestion(cluster: dynamo_ray.Cluster) -> None:
     for find in (dynamo_ray.connect, dynamo_ray.attach):
         with pytest.raises(dynamo_ray.ClusterNotFoundError, match="did you mean 'real'"):

@@ -3,6 +3,7 @@
 Arguments: the program's name, "gevent", "eventlet" or "none", when to patch, address and token.
 """
 
+import atexit
 import ctypes
 import os
 import signal
@@ -14,6 +15,8 @@ import types
 _, PROGRAM, LIBRARY, WHEN, ADDRESS, TOKEN = sys.argv
 KEY = f"{PROGRAM}:{os.getpid()}"
 fork_without_hooks = ctypes.PyDLL(None).fork
+at_exit = []
+atexit.register(lambda: [check() for check in at_exit])
 
 
 def patch(when):
@@ -71,6 +74,30 @@ def use(client):
 def plain_calls():
     patch("before import")
     use(connect())
+
+
+def as_worker():
+    """Reuse a session as a Ray worker does, and exit while it is kept."""
+    patch("before import")
+    if WHEN == "under uWSGI":
+        sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: 0)
+    from dynamo_ray.client.transport import session
+    from dynamo_ray.cluster import connecting
+
+    def task():
+        with connect() as client:
+            use(client)
+            return client._inner_client().client.session
+
+    def check_at_exit():  # runs after dynamo_ray's own handler
+        assert not first.is_connected
+        use(connect())
+
+    connecting.is_worker, session.ANSWER_S = lambda: True, 20
+    first = task()
+    assert task() is first and first.is_connected
+    assert in_child(lambda: b"%d" % (task() is first)) == b"0"
+    at_exit.append(check_at_exit)
 
 
 def greenlets():

@@ -49,6 +49,13 @@ def test_client_works_among_greenlets(run, library, when):
     run("greenlets", library, when)
 
 
+@pytest.mark.parametrize(
+    "setting", [("none", ""), ("gevent", "before import"), ("none", "under uWSGI")], ids=" ".join
+)
+def test_kept_session_is_reused_but_not_by_a_child_and_is_closed_at_exit(run, setting):
+    run("as_worker", *setting)
+
+
 @pytest.mark.parametrize("program", ["fork_during_import", "forks_during_calls"])
 def test_client_works_after_a_fork_at_any_moment(run, program):
     run(program, "none", "")

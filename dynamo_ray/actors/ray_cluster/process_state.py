@@ -9,6 +9,7 @@ from contextlib import suppress
 from dynamo_ray.actors.ray_cluster.local_ray import reachable
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.process import forks, green
+from dynamo_ray.ray_compat import ray_internals
 
 
 class _Forked:
@@ -24,6 +25,11 @@ class _Forked:
 def is_connected() -> bool:
     ray = sys.modules.get("ray")
     return bool(not _inherited_address() and ray is not None and ray.is_initialized())
+
+
+def is_worker() -> bool:
+    """Return whether Ray has started this process to run tasks or an actor."""
+    return is_connected() and ray_internals.task_worker() is not None
 
 
 def parents_ray() -> str:

@@ -334,14 +334,18 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
         green.sleep(0)  # let the stopping loop remove itself from `shared`
 
 
+def running_loop() -> BackgroundLoop | None:
+    """Return the background loop whose thread this is, or None in any other thread."""
+    return next((one for one in tuple(_here().loops) if one.in_own_thread), None)
+
+
 def detach_call() -> None:
     """Mark the current task as a long wait, which does not count as a client call in flight.
 
     Otherwise the task would delay `close`, and keep other threads from sending requests directly.
     """
-    for background in tuple(_here().loops):
-        if background.in_own_thread:
-            background.detach(asyncio.current_task())
+    if (background := running_loop()) is not None:
+        background.detach(asyncio.current_task())
 
 
 def is_exiting() -> bool:

@@ -37,6 +37,7 @@ LOST_S = 0.05
 FIND_S = 3.0
 VIEW_TIMEOUT_S = 0.5
 AVOID_S = 0.2
+ANSWER_S, ASKED_MEMBERS = 0.05, 3  # the patience of `is_answered`, beyond the network's delay
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
 NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
@@ -189,6 +190,20 @@ class Session:
         if self._second_peer is not None:
             self._second_peer.close()
         self.channels.close()
+
+    async def is_answered(self) -> bool:
+        """Return whether a member answers on an open connection, and so still accepts its token."""
+        here: Any = self.channels.here  # a coordinator in this process would answer by itself
+        members = self.channels.ordered() if here is None else here.node_channels()
+        for one in [one for one in members if one.connected][:ASKED_MEMBERS]:
+            timeout_s = ANSWER_S + 2 * (getattr(one, "round_trip_s", None) or 0.0)
+            answer = await call_channel(one, VIEW, (self._digest,), timeout_s)
+            if answer is not None:
+                if answer:  # it is empty if the view is unchanged
+                    self.learn(answer)
+                return True
+            self.mark_silent(one, one.listen())
+        return False
 
     async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
         """Open a second connection to a coordinator, or return None if that fails.

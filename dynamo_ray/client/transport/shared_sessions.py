@@ -2,6 +2,7 @@
 
 A new client first opens its own session, to fail at once on an unreachable cluster or a bad token.
 If the loop already has a session with that cluster, the client then uses it and closes its own.
+A Ray worker also reuses sessions without opening one (blocking/kept_sessions.py).
 """
 
 from __future__ import annotations
@@ -38,24 +39,49 @@ class SharedSession:
         self.add_on_state: dict[type, Any] = {}  # each object under its class
         self.exact_locks = UpdateQueue(self.loop)
         self.waits = SessionWaits(session, self.exact_gets)
+        self.is_registered = False  # `share_session` has offered it to other clients
         self._users = 1
+        self._holds = 0
+        self._left_at = 0.0
+
+    @property
+    def unused_s(self) -> float:
+        """The time since the last client has left, or 0 while there is one."""
+        return 0.0 if self._users else self.loop.time() - self._left_at
+
+    def join(self) -> None:
+        self._users += 1
 
     def merge(self, other: SharedSession) -> None:
-        self._users += 1
+        self.join()
         self.session.adopt(other.session)
         other.session.close()
 
     async def leave(self, wait_s: float) -> None:
         self._users -= 1
+        self._left_at = self.loop.time()
         self.waits.end_closed()
-        if not self._users:
-            self.waits.close()
-            if _sessions.get(_key(self)) is self:
-                del _sessions[_key(self)]
+        if not self._users and not self._holds:
+            self._retire()
             try:
                 await self.session.drain(wait_s)
             finally:
                 self.session.close()
+
+    def hold(self) -> None:
+        """Keep the session open until `release`, even without a client."""
+        self._holds += 1
+
+    def release(self) -> None:
+        self._holds -= 1
+        if not self._users and not self._holds:
+            self._retire()
+            self.session.close()
+
+    def _retire(self) -> None:
+        self.waits.close()
+        if _sessions.get(_key(self)) is self:
+            del _sessions[_key(self)]
 
 
 _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
@@ -67,10 +93,12 @@ def share_session(shared: SharedSession) -> SharedSession:
     Prefers the event loop's existing session with the cluster. Otherwise registers `shared` for
     later clients to reuse, and returns it.
     """
+    if shared.is_registered:
+        return shared
     key = _key(shared)
     known = _sessions.get(key)
     if known is None or known.loop is not shared.loop or not known.session.is_connected:
-        _sessions[key] = shared
+        _sessions[key], shared.is_registered = shared, True
         return shared
     known.merge(shared)
     return known

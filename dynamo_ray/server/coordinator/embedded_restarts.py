@@ -26,6 +26,7 @@ from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_cha
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.wire.keys import rotation_ids
 from dynamo_ray.wire.options import ignore
+from dynamo_ray.wire.peers import Peer
 
 POLL_S = 1.0
 DRAIN_S = 5.0
@@ -62,6 +63,11 @@ class EmbeddedCoordinator(EmbeddedChannel):
     def follow_settings(self, on_view: Callable[[list[Any]], None]) -> None:
         """Register a callback that gets the membership view and config after a settings change."""
         self._on_view = on_view
+
+    def node_channels(self) -> list[Peer]:
+        """Return the connections to the nodes that are not suspected."""
+        suspected = self._server.detector.suspected
+        return [peer for node, peer in self._server.peers.items() if node not in suspected]
 
     def _use(self, channel: EmbeddedChannel) -> None:
         self.connection, self._server = channel.connection, channel._server
