@@ -32,22 +32,23 @@ class Detours:
         self._pause_at_count = FIRST_DETOURS
         self._counted_at = self._paused_until = -inf
 
-    def wait_for_socket(self, background: BackgroundLoop, user: User) -> bool:
+    def wait_for_socket(self, background: BackgroundLoop, user: User, is_exact_write: bool) -> bool:
         """Count a detour. During a pause, wait for the loop to lend its socket, and return True."""
         if not background.has_calls or background.in_own_thread or not background.may_lend:
             return False
-        left_s = self.count(runtime.monotonic())
+        left_s = self.count(runtime.monotonic(), is_exact_write)
         if left_s > 0:
             background.wait_until_idle(user, left_s)
         return left_s > 0
 
-    def count(self, now: float) -> float:
+    def count(self, now: float, is_exact_write: bool = False) -> float:
         """Count a detour, and return how many seconds of a pause are left."""
         if now > self._counted_at + QUIET_S:
             self._count, self._pause_at_count = 0, FIRST_DETOURS
         self._counted_at = now
         if now >= self._paused_until:
-            self._count += 1
+            # Frequent exact writes are faster in the loop's batches, which share Paxos rounds.
+            self._count = 0 if is_exact_write else self._count + 1
             if self._count >= self._pause_at_count:
                 self._count, self._pause_at_count = 0, min(2 * self._count, MOST_DETOURS)
                 self._paused_until = now + PAUSE_S

@@ -142,7 +142,7 @@ class DirectCalls:
         if result is not False:
             return result
         self.requests.wants_socket = True
-        if not self._detours.wait_for_socket(self.background, self.user):
+        if not self._detours.wait_for_socket(self.background, self.user, is_exact and len(row) > 1):
             return None
         result = self._send_if_lent(row, options, is_exact, resume)
         return None if result is False else result

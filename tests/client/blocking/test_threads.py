@@ -306,12 +306,17 @@ def test_client_that_routes_by_key_lends_every_socket_that_threads_have_missed(t
 
 
 def test_pause_ends_although_the_event_loop_stays_busy(threads, monkeypatch):
-    monkeypatch.setattr(Detours, "count", lambda self, now: 0.001)
+    monkeypatch.setattr(Detours, "count", lambda *_: 0.001)
     client = threads.setup.client
     held = threads.start(lambda key: client.put_many({key: b""}, timeout_s=30), b"held")
     threads.setup.coordinator.answer = answer_with_key
     assert_answered({b"key": threads.pool.submit(client.put, "key", b"")})
     assert not held.done()
+
+
+def test_threads_do_not_pause_while_exact_writes_are_frequent():
+    counter = Detours()
+    assert not any(counter.count(0.0, number % 8 == 0) for number in range(4 * FIRST_DETOURS))
 
 
 def test_pauses_in_a_series_of_detours_become_rare_and_a_gap_starts_a_new_series():
