@@ -225,8 +225,8 @@ class Coordinator:
     recent_ms: int
     time_offset_s: float
     exact_quorum: int
-    has_timer: bool
-    needs_timer: bool
+    has_timer: int
+    needs_timer: int
     exact_margin_s: float
     allows_exact_writes: bool
     min_timeout_to_wait_s: float

@@ -68,7 +68,7 @@ CONNECT_POLL_S = 0.005
 # requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
 # Ticks come a little early, or they could always miss a stall with a round period, such as that of
-# a CPU limit. Pings do the same, so that one wake-up still serves both.
+# a CPU limit.
 DRIFT = 0.97
 
 _log = logging.getLogger("dynamo_ray.server")
@@ -114,7 +114,7 @@ class Member:
             max_frame_bytes=limits.frame_bytes,
             max_in_flight=limits.in_flight,
             max_out_bytes=limits.queued_bytes,
-            interval_s=times.heartbeat_s * DRIFT,
+            interval_s=times.heartbeat_s,
             missed_pings=20,
             backoff_max_s=RETRY_S,
             encrypt=encrypt,
@@ -418,7 +418,7 @@ class Member:
                 peer.set_address((record.host, record.port))
         self.detector.watch(self.peers, runtime.monotonic())
         for peer in self.peers.values():
-            peer.ping_every(self.detector.beat_s * DRIFT, self._phase_s)
+            peer.ping_every(self.detector.beat_s)
 
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
         hooks = Hooks(

@@ -71,7 +71,7 @@ class Peer(Channel):
         self._hooks = hooks
         self._options = options
         self._server_id = server_id
-        self._interval_s, self._phase_s = options.interval_s, 0.0
+        self._interval_s = options.interval_s
         self._max_missed = options.missed_pings
         self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng, JITTER)
         self._patience_s = options.handshake_s
@@ -91,9 +91,9 @@ class Peer(Channel):
     def round_trip_s(self) -> float | None:
         return None if self.connection is None else self.connection.round_trip_s
 
-    def ping_every(self, interval_s: float, phase_s: float = 0.0) -> None:
+    def ping_every(self, interval_s: float) -> None:
         options = self._options
-        self._interval_s, self._phase_s = interval_s, phase_s
+        self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
@@ -251,8 +251,7 @@ class Peer(Channel):
         if connection.login.key != self.credentials.key:
             rekeying.request(connection, self.credentials.key)
         can_skip = self._can_skip_ping(connection)
-        interval_s = self._interval_s * (PASSIVE_INTERVALS if can_skip else 1)
-        due_s = until_next_tick(interval_s, self._phase_s)
+        due_s = until_next_tick(self._interval_s * (PASSIVE_INTERVALS if can_skip else 1))
         self._timer = self._loop.call_later(due_s, self._heartbeat)
         arrived, self._arrived = connection.chunks != self._arrived, connection.chunks
         if connection.arrived_at > connection.heard_at:  # data that was not an answer to a ping

@@ -1,8 +1,8 @@
-"""Aligns the periodic timers of a process with each other, and apart from those of other members.
+"""Aligns the pings of all processes on a machine, and keeps their ticks apart.
 
-An idle process spends most of its CPU time on waking up, so one wake-up should serve all its
-timers. But if all members of a machine woke at once, a request would wait for all their ticks.
-Timers therefore fire at multiples of their interval on the monotonic clock, plus a member's phase.
+A process spends most of the CPU time of a ping on waking up. If all pings coincide, one wake-up
+serves them all, so they fire at multiples of their interval on the machine's monotonic clock. A
+tick takes much longer, and a request should not wait for those of all members, so each has a phase.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ GOLDEN = 0.6180339887  # any number of its multiples is spread evenly between 0 
 
 
 def phase_of(name: str, is_node: bool) -> float:
-    """Return the fraction of a tick by which the timers of a member such as "n7" are shifted."""
+    """Return the fraction of a tick by which the ticks of a member such as "n7" are shifted."""
     number = int("".join(filter(str.isdecimal, name)) or 0)
     return (2 * number + is_node) * GOLDEN % 1
 

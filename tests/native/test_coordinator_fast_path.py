@@ -755,7 +755,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
             if not is_begun:
                 assert native.in_flight == 0
                 continue
-            native.has_timer = True
+            native.has_timer = 1
             first = native.end()
             cluster.gather_all()
             replies = [

@@ -209,8 +209,9 @@ typedef struct {
     uint64_t wall_ms;
     List open, fallback;
     Hedging hedging[KEY_KINDS];
-    char has_timer;   /* Python will call `late_at` before a new request can be late */
-    char needs_timer; /* a request that can be late has begun since Python last cleared this */
+    /* These have one bit for each kind of keys. */
+    unsigned char has_timer;   /* Python will call `late_at` before a new request can be late */
+    unsigned char needs_timer; /* a request that can be late has begun since Python cleared this */
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
@@ -236,7 +237,7 @@ static inline bool is_for_callers(const Coordinator *coord) {
 
 /* Return whether Python must run soon, to start the timer for late requests. */
 static inline bool lacks_timer(const Coordinator *coord) {
-    return coord->needs_timer && !coord->has_timer;
+    return coord->needs_timer & ~coord->has_timer;
 }
 
 /* ---- hedging.c */
@@ -258,7 +259,7 @@ double time_write(Coordinator *coord, Group *group);
 void record_write(Coordinator *coord, const Group *group, uint32_t owner);
 
 /* Make sure that Python looks for late requests. */
-void request_timer(Coordinator *coord);
+void request_timer(Coordinator *coord, int kind);
 
 /* Return whether a quorum read of exact keys waits because its first replies disagree. */
 static inline bool is_disputed(const Group *group) {

@@ -33,9 +33,9 @@ void measure_write(Group *group) {
     group->size_s = (double)size * LATE_S_PER_BYTE;
 }
 
-void request_timer(Coordinator *coord) {
+void request_timer(Coordinator *coord, int kind) {
     /* A caller's thread has a time limit of its own, after which it wakes the event loop. */
-    if (!is_for_callers(coord)) coord->needs_timer = true;
+    if (!is_for_callers(coord)) coord->needs_timer |= 1 << kind;
 }
 
 static bool may_hedge(const Group *group) {
@@ -51,7 +51,7 @@ double time_write(Coordinator *coord, Group *group) {
     measure_write(group);
     if (!may_hedge(group)) return INFINITY;
     coord->hedging[key_kind(group->req)].requests++;
-    request_timer(coord);
+    request_timer(coord, key_kind(group->req));
     return late_s(coord, group, 0);
 }
 

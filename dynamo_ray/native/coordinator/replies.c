@@ -70,7 +70,7 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);
-    if (is_disputed(group)) request_timer(coord);
+    if (is_disputed(group)) request_timer(coord, EXACT);
     bool ok = !is_put(req) || call.owner != 0 || send_merges(coord, group);
     if (ok && group->has_quorum && !had_quorum) ok = answer(coord, req);
     if (ok && group->replies == group->sent) ok = complete(coord, group);

@@ -31,6 +31,8 @@ class LateRequests:
     ) -> None:
         self._compiled, self._nodes, self._tick_s, self._end = compiled, nodes, tick_s, end
         self._kinds = (False, ordinary), (True, exact)
+        self._timer: asyncio.TimerHandle | None = None
+        self._due = inf
         self._told: list[object] = [None, None]
 
     def update(self) -> None:
@@ -52,20 +54,23 @@ class LateRequests:
                 one.lateness.on_answer(self._nodes[index], took_s, now)
 
     def start_timer(self) -> None:
-        """Start the timer, unless it is running or no request can be late."""
+        """Start the timer, or bring it forward, if a request could be late before it fires."""
         compiled = self._compiled
-        if not compiled.has_timer and (compiled.needs_timer or compiled.unanswered):
-            self._set_timer(compiled.late_at(), runtime.monotonic())
+        if compiled.needs_timer & ~compiled.has_timer or (compiled.unanswered and not self._timer):
+            self._set_timer(min(self._due, compiled.late_at()))
 
-    def _set_timer(self, late_at: float, now: float) -> None:
-        compiled = self._compiled
+    def _set_timer(self, due: float) -> None:
+        compiled, now = self._compiled, runtime.monotonic()
         # Under steady load the timer keeps running, because each start ends inline serving.
-        compiled.has_timer = compiled.needs_timer or late_at < inf
-        compiled.needs_timer = False
-        if compiled.has_timer:
-            usual_s = min(one.lateness.usual_s for _, one in self._kinds)
-            wait_s = min(usual_s, max(0.0, late_at - now))
-            asyncio.get_running_loop().call_later(wait_s, self._on_timer, now + wait_s)
+        compiled.has_timer, compiled.needs_timer = compiled.has_timer | compiled.needs_timer, 0
+        for is_exact, one in self._kinds:
+            if compiled.has_timer & 1 << is_exact:
+                due = min(due, now + one.lateness.usual_s)
+        if due < self._due:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._due = due = max(due, now)
+            self._timer = asyncio.get_running_loop().call_later(due - now, self._on_timer, due)
 
     def _on_timer(self, due: float) -> None:
         now = runtime.monotonic()
@@ -80,7 +85,8 @@ class LateRequests:
             if late_at <= now:  # the budget or this process's own stall has held some back
                 late_at = now + min(one.max_lag_s for _, one in self._kinds)
         finally:
-            self._set_timer(late_at, runtime.monotonic())
+            self._timer, self._due, self._compiled.has_timer = None, inf, 0
+            self._set_timer(late_at)
 
     def _fall_back(self, now: float, lag_s: float) -> None:
         self.collect(now)  # if all nodes have become slower, nothing is late
