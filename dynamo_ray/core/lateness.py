@@ -7,20 +7,22 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
 FIRST_LATE_S = 0.1  # until any member has answered
 MAX_LATE_S = 1.0
 FACTOR = 2  # an answer is late at this multiple of the usual peak
-# A member's peak is its slowest answer in this many steps. Steps without an answer do not count, or
-# the peak would be forgotten between two rare requests.
-STEPS, STEP_S = 12, 0.1
-COMPARED, RECENT_S = 9, 5.0  # the usual peak is that of the members that have answered last
+# A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it
+# would have fewer than MIN_STEPS with an answer, or the peak would be lost between rare requests.
+WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
+# The usual peak is that of the members that have answered last. If they are too few to outvote one
+# slow answer, older ones may lower it.
+MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
-MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
+MAX_KEYS = 64  # larger messages are slow because of their size, and are neither sampled nor hedged
 # A member is avoided briefly at first, and twice as long if it is late again soon after that.
 FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
 BUDGET_RATIO = 0.05
@@ -30,12 +32,15 @@ MIN_HEDGES_PER_S, MAX_HEDGES_PER_S = 1.0, 50.0
 M = TypeVar("M")
 
 
-@dataclass(slots=True)
-class _Peak:
-    """A member's slowest answer in each recent step, less its distance."""
+class _Step(NamedTuple):
+    """A member's slowest answer from the time `at` on, less its distance."""
 
-    step_at: float = -inf
-    took_s: deque[float] = field(default_factory=lambda: deque(maxlen=STEPS))
+    took_s: float
+    at: float
+
+
+def _median_peak_s(members: list[deque[_Step]]) -> float:
+    return sorted(max(one).took_s for one in members)[(len(members) - 1) // 2]  # of two, the lower
 
 
 @dataclass(slots=True)
@@ -58,17 +63,21 @@ class Lateness(Generic[M]):
         """The members that were late recently, and should be asked last."""
         self._usual_s: float | None = FIRST_LATE_S
         self._distances_s: dict[M, float] = {}
-        self._peaks: dict[M, _Peak] = {}  # in the order of their last answers
+        self._peaks: dict[M, deque[_Step]] = {}  # in the order of their last answers
         self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
 
     @property
     def usual_s(self) -> float:
         """The time after which a small request to a member at no distance is late."""
         if self._usual_s is None:
-            since = max(one.step_at for one in self._peaks.values()) - RECENT_S
-            peaks_s = [max(one.took_s) for one in self._peaks.values() if one.step_at >= since]
-            median_s = sorted(peaks_s)[(len(peaks_s) - 1) // 2]  # of two, the quicker one
-            self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * median_s))
+            latest = list(reversed(self._peaks.values()))
+            since = latest[0][-1].at - RECENT_S
+            recent = [one for one in latest if one[-1].at >= since]
+            peak_s = min(
+                _median_peak_s(recent),
+                _median_peak_s(latest[:MIN_COMPARED] + recent[MIN_COMPARED:]),
+            )
+            self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * peak_s))
         return self._usual_s
 
     def distance_s(self, member: M) -> float:
@@ -108,14 +117,16 @@ class Lateness(Generic[M]):
                     self._usual_s = None
                 return
         took_s -= self.distance_s(member) + size * LATE_S_PER_BYTE
-        self._peaks[member] = peak = self._peaks.pop(member, None) or _Peak()
+        self._peaks[member] = steps = self._peaks.pop(member, None) or deque()
         if len(self._peaks) > COMPARED:
             del self._peaks[next(iter(self._peaks))]
-        if now >= peak.step_at + STEP_S:
-            peak.step_at, self._usual_s = now, None
-            peak.took_s.append(took_s)
-        elif took_s > peak.took_s[-1]:
-            peak.took_s[-1], self._usual_s = took_s, None
+        if not steps or now >= steps[-1].at + STEP_S:
+            steps.append(_Step(took_s, now))
+            while len(steps) > MIN_STEPS and steps[0].at < now - WINDOW_S:
+                steps.popleft()
+            self._usual_s = None
+        elif took_s > steps[-1].took_s:
+            steps[-1], self._usual_s = _Step(took_s, steps[-1].at), None
 
     def on_late(self, member: M, now: float) -> None:
         """Count `member` as slow, at least until it is heard from."""
@@ -165,7 +176,7 @@ class HedgeBudget:
         self._ticked_at = inf
 
     def spend(self, count: int = 1) -> None:
-        self.left = max(-self._burst, self.left - count)
+        self.left = max(0.0, self.left - count)
 
     def on_tick(self, now: float) -> None:
         passed_s, earned = max(0.0, now - self._ticked_at), BUDGET_RATIO * self.requests

@@ -82,9 +82,21 @@ def test_usual_latency_is_not_forgotten_between_rare_requests():
 
 
 def test_members_that_no_longer_get_requests_do_not_count():
-    lateness = used_to(a=0.3, b=0.3, c=0.3)
-    answer(lateness, {"d": 0.001}, 1.0, 10)
-    assert lateness.late_s("d") == MIN_LATE_S
+    lateness = used_to(a=0.3, b=0.3, c=0.3, d=0.3)
+    answer(lateness, {"e": 0.001}, 1.0, 10)
+    assert lateness.late_s("e") == MIN_LATE_S
+
+
+def test_one_slow_answer_does_not_count_even_if_requests_are_rare():
+    lateness = used_to(a=0.001, b=0.001, c=0.001)
+    lateness.on_answer("a", 0.45, 60.0)
+    assert lateness.late_s("a") == MIN_LATE_S
+
+
+def test_overload_of_long_ago_is_forgotten_within_a_second_of_new_requests():
+    lateness = used_to(a=0.3, b=0.3)
+    answer(lateness, {"a": 0.001, "b": 0.001}, 60.0, 0.9)
+    assert lateness.late_s("a") == MIN_LATE_S
 
 
 def test_distant_member_and_large_request_get_more_time():
@@ -167,5 +179,5 @@ def test_budget_saves_only_a_burst_and_recovers_from_any_debt():
     budget.on_tick(604_800.0)
     assert budget.left == 10
     budget.spend(1_000_000)
-    budget.on_tick(604_811.0)
+    budget.on_tick(604_801.0)
     assert budget.left == 1

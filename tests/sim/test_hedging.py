@@ -57,6 +57,12 @@ class Caller:
         self.values[key] = (b"%d" % next(self.numbers),)
         await self.worker.client.put(key, *self.values[key], found.context)
 
+    async def overwrite(self, key):
+        """Put without a context, which may leave siblings but must not hide the last value."""
+        assert {*self.values.get(key, ())} <= {*(await self.worker.client.get(key)).values}
+        self.values[key] = (b"%d" % next(self.numbers),)
+        await self.worker.client.put(key, *self.values[key])
+
     async def add(self, key):
         self.sums[key] += 1
         assert await self.worker.client.exact.add(key, 1) == self.sums[key]
@@ -132,6 +138,16 @@ def test_coordinator_inside_the_client_hedges_too(call):
         assert max(caller.time(call, 1.5)) < UNNOTICED_S + 2 * median(healthy)
 
 
+def test_hedging_resumes_soon_after_overload_has_used_up_its_budget():
+    with started() as run:
+        caller = Caller(run)
+        for one in speculations(run):
+            one.budget.spend(10_000)
+        caller.time(Caller.put, 3)
+        stall(run, first_owner(run), *STALLS["hangs"], 1)
+        assert max(caller.time(Caller.put, 0.5)) < UNNOTICED_S
+
+
 @pytest.mark.parametrize("path", PATHS)
 def test_slow_disk_is_avoided_although_its_node_answers_pings_and_is_used_again_later(path):
     with started(durability="synced", **PATHS[path]) as run:
@@ -167,15 +183,18 @@ def test_nothing_is_hedged_while_all_disks_are_slow(call):
         caller.time(call, 5)
         before = sum(one.speculated for one in speculations(run))
         caller.time(call, 10)
-        assert sum(one.speculated for one in speculations(run)) == before < 20
+        assert sum(one.speculated for one in speculations(run)) == before < 10
 
 
-@pytest.mark.parametrize("path", ["inline", "in Python"])
+@pytest.mark.parametrize(
+    "path, put",
+    [("inline", Caller.put), ("in Python", Caller.put), ("inline", Caller.overwrite)],
+)
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.slow)])
-def test_hedging_gives_no_sibling_and_repeats_no_exact_write_while_all_members_stall(path, seeds):
+def test_hedging_changes_no_result_while_all_members_stall(path, put, seeds):
     for seed in seeds:
         with started(seed, nodes=3 + seed % 3, **PATHS[path]) as run:
-            callers = [(Caller(run, call.__name__), call) for call in (Caller.put, Caller.add)]
+            callers = [(Caller(run, call.__name__), call) for call in (put, Caller.add)]
             random, hosts = Random(seed), [*run.cluster.nodes, *run.cluster.coordinators]
             for number in range(80):
                 process, at = random.choice(hosts).process, random.uniform(0.3, 3)

@@ -22,7 +22,7 @@ SHORT_WEEK = Routine(days=6, day_s=720, rounds=10, misses=200, tick_s=3.0)
 # Caches that may fill at any time in a run, with their limits in items of the census.
 LIMITS = {
     "Trend._seen": 3 * (trend.DAY_S / trend.SAMPLE_INTERVAL_S + 1),
-    "_Peak.took_s": 2 * lateness.COMPARED * lateness.STEPS,
+    "Lateness._peaks": 2 * lateness.COMPARED * 4 * (lateness.WINDOW_S / lateness.STEP_S + 1),
     "BulkProposer._prepared": 5 * proposer.MAX_PREPARED,
     # One view, from the first time that a client asks this member for it. Two would not fit.
     "ViewReplies._rows": 16 * len(NODES + COORDINATORS),

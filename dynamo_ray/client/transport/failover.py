@@ -14,7 +14,7 @@ from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordin
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
 from dynamo_ray.core.client.replies import is_final, select_rows, widened
-from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
+from dynamo_ray.core.coordination.speculation import size_of
 from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact
@@ -351,5 +351,4 @@ def _small_size(message: Any) -> int:
     """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
     if type(message) not in (ClientGet, ClientPut, ClientExact) or len(message.keys) > MAX_KEYS:
         return 0
-    values = getattr(message, "values", ())
-    return KEY_COST * len(message.keys) + sum(map(len, filter(None, values)))
+    return size_of(message)

@@ -10,7 +10,6 @@ from collections.abc import Hashable, Sequence
 from math import inf
 
 from dynamo_ray.core.coordination.combined_reply import CallResult
-from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
     BACKLOG_FACTOR,
@@ -267,10 +266,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
         """Measure a mint or merge. Return the time within which the node must begin or drop it."""
         put, message, speculation = operation.state_machine, sent.part.message, self.speculation
-        assert isinstance(put, Put) and isinstance(message, Mint | Merge)
-        values = message.values if isinstance(message, Mint) else message.states
-        size = KEY_COST * len(values) + sum(map(len, filter(None, values)))
-        speculation.on_sent(call, sent.node, self._now, size)
+        assert isinstance(put, Put)
+        speculation.on_sent(call, sent.node, self._now, self._size_of(operation.request))
         if isinstance(message, Merge):
             return inf
         late_s = speculation.start_timer(call)
@@ -290,7 +287,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
             self.speculation.on_answer(call, self._now)
-        if is_dropped and isinstance(sent.part.message, Mint):  # this adds load, as a hedge does
+        # A mint that is asked for again adds load, as a hedge does. A hedged one has been counted.
+        if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
             self.speculation.budget.spend()
         if sent.node in self._removed and isinstance(result, Merged | Fetched):
             # The node was removed: its replacement gets the request.

@@ -208,6 +208,10 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         elif isinstance(result, ExactDone) and len(result.outcomes) == len(request.rows):
             failures = result.failures
             self.speculation.on_answer(call, self._now)
+            if not request.is_awaited:  # the owner that took over is no quicker, which must count
+                for other, sent in group.calls.items():
+                    if isinstance(sent, OwnerRequest) and sent.is_awaited:
+                        self.speculation.on_answer(other, self._now)
             self._on_results(request, result)
         else:
             failures = _failure_of_all(result, len(request.rows), group.results.message.kinds)
@@ -320,8 +324,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
         if len(rows) <= MAX_KEYS:
-            size = KEY_COST * len(rows) + sum(map(len, filter(None, message.values)))
-            self.speculation.on_sent(call, node, self._now, size)
+            self.speculation.on_sent(call, node, self._now, self._size_of(request.group.request))
             self.speculation.start_timer(call, RETRY_FACTOR if request.tried else 1)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 

@@ -35,6 +35,7 @@ class QueuedRequest:
     start_by: float = inf
     steps: TraceRecorder | None = None
     waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
+    size: int = 0  # computed when a write is first timed
 
 
 @dataclass(slots=True, eq=False, repr=False)

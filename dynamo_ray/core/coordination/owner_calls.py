@@ -25,7 +25,7 @@ from dynamo_ray.core.coordination.fallback_to_python import (
 )
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation
+from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation, size_of
 from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
@@ -318,6 +318,11 @@ class BaseCoordinator(ABC, Generic[G, S]):
             group = self._by_call[call]
             self._on_late(group, call, group.calls[call], silence_s)
         return self._effects()
+
+    def _size_of(self, request: QueuedRequest) -> int:
+        """Return the size by which a call is timed: that of its request, whose parts all queue."""
+        request.size = request.size or size_of(request.message)
+        return request.size
 
     def _on_speculated(self, node: bytes) -> None:
         self.speculation.on_speculated(node, self._now)

@@ -78,7 +78,6 @@ struct Group {
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
     double replied_at; /* the time of the last reply */
-    double size_s;     /* the time that is allowed for the size of its last write */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
@@ -95,6 +94,7 @@ struct Pending {
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
+    double size_s; /* the time that is allowed for the size of a write */
     uint64_t kind; /* as in ClientRequest */
     struct {
         Slice kinds;
@@ -247,9 +247,6 @@ uint32_t first_owner(const Coordinator *coord, const Route *route, int kind);
 
 /* Put that owner first in the route of each group of a write. Returns false on error. */
 bool avoid_slow(Coordinator *coord, Pending *req);
-
-/* Begin to measure a group's mint, merges or exact writes. */
-void measure_write(Group *group);
 
 /* Begin to time a group's mint or exact writes. Returns the seconds after which they are late, or
  * infinity if they cannot be hedged. */

@@ -26,13 +26,6 @@ bool avoid_slow(Coordinator *coord, Pending *req) {
     return true;
 }
 
-void measure_write(Group *group) {
-    size_t size = 0;
-    for (size_t i = 0; i < group->count && i < MAX_HEDGED_KEYS; i++)
-        size += KEY_COST + row_at(group, i)->value.size;
-    group->size_s = (double)size * LATE_S_PER_BYTE;
-}
-
 void request_timer(Coordinator *coord, int kind) {
     /* A caller's thread has a time limit of its own, after which it wakes the event loop. */
     if (!is_for_callers(coord)) coord->needs_timer |= 1 << kind;
@@ -44,11 +37,10 @@ static bool may_hedge(const Group *group) {
 
 static double late_s(const Coordinator *coord, const Group *group, uint32_t owner) {
     return coord->hedging[key_kind(group->req)].usual_s +
-           coord->peers[group->route->nodes[owner]].distance_s + group->size_s;
+           coord->peers[group->route->nodes[owner]].distance_s + group->req->size_s;
 }
 
 double time_write(Coordinator *coord, Group *group) {
-    measure_write(group);
     if (!may_hedge(group)) return INFINITY;
     coord->hedging[key_kind(group->req)].requests++;
     request_timer(coord, key_kind(group->req));
@@ -60,7 +52,7 @@ void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
     Peer *peer = &coord->peers[group->route->nodes[owner]];
     int kind = key_kind(group->req);
     double sent_at = owner == 0 ? group->req->start_time : group->messages[0].replied_at;
-    double took_s = coord->now - sent_at - group->size_s;
+    double took_s = coord->now - sent_at - group->req->size_s;
     if (peer->writes[kind].answers++ == 0 || took_s > peer->writes[kind].slowest_s)
         peer->writes[kind].slowest_s = took_s;
 }
@@ -76,7 +68,7 @@ static double group_late_at(const Coordinator *coord, const Group *group) {
     at = req->start_time + late_s(coord, group, 0);
     if (is_put(req)) return at;
     double replied_at = coord->peers[group->route->nodes[0]].replied_at;
-    return fmax(at, replied_at + late_s(coord, group, 0) - group->size_s);
+    return fmax(at, replied_at + late_s(coord, group, 0) - group->req->size_s);
 }
 
 static double late_at(const Coordinator *coord, const Pending *req) {

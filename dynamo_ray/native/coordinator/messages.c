@@ -81,7 +81,6 @@ bool send_merges(Coordinator *coord, Group *group) {
     const Route *route = group->route;
     double timeout_s = group->req->deadline - coord->now + coord->linger_s;
     Slice columns = {NULL, 0}; /* encoded for the first node, and copied for the others */
-    measure_write(group);
     for (uint32_t i = 1; i < route->copies; i++) {
         Peer *peer = &coord->peers[route->nodes[i]];
         Buffer *out = &peer->out;

@@ -97,6 +97,7 @@ Pending *prepare(Coordinator *coord) {
         req->exact.settled_ms = request->settled_ms;
     }
     req->weight = weight_of(request);
+    req->size_s = writes ? (double)req->weight * LATE_S_PER_BYTE : 0;
     return req;
 }
 

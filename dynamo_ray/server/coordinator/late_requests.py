@@ -41,6 +41,8 @@ class LateRequests:
             told = one.lateness.usual_s, one.has_budget, one.slow, len(self._nodes)
             if told != self._told[is_exact]:
                 self._told[is_exact] = told
+                if runtime.monotonic() + 2 * told[0] < self._due:  # the estimate has fallen
+                    self._compiled.has_timer &= ~(1 << is_exact)
                 nodes = enumerate(self._nodes if one.slow else ())
                 indexes = tuple(index for index, node in nodes if node in one.slow)
                 self._compiled.set_hedging(is_exact, *told[:3], indexes)
@@ -85,6 +87,8 @@ class LateRequests:
             if late_at <= now:  # the budget or this process's own stall has held some back
                 late_at = now + min(one.max_lag_s for _, one in self._kinds)
         finally:
+            if self._timer is not None:  # a request that began meanwhile may have set another
+                self._timer.cancel()
             self._timer, self._due, self._compiled.has_timer = None, inf, 0
             self._set_timer(late_at)
 
