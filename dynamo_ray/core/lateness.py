@@ -19,7 +19,7 @@ FACTOR = 2  # an answer is late at this multiple of the usual peak
 # would have fewer than MIN_STEPS with an answer, or the peak would be lost between rare requests.
 WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
 # The usual peak is that of the members that have answered last. If they are too few to outvote one
-# slow answer, older ones may lower it.
+# slow answer, older ones may lower it, as far as the last member's quickest step.
 MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
 MAX_KEYS = 64  # larger messages are slow because of their size, and are neither sampled nor hedged
@@ -73,10 +73,8 @@ class Lateness(Generic[M]):
             latest = list(reversed(self._peaks.values()))
             since = latest[0][-1].at - RECENT_S
             recent = [one for one in latest if one[-1].at >= since]
-            peak_s = min(
-                _median_peak_s(recent),
-                _median_peak_s(latest[:MIN_COMPARED] + recent[MIN_COMPARED:]),
-            )
+            with_older_s = _median_peak_s(latest[:MIN_COMPARED] + recent[MIN_COMPARED:])
+            peak_s = min(_median_peak_s(recent), max(with_older_s, min(latest[0]).took_s))
             self._usual_s = min(MAX_LATE_S, max(MIN_LATE_S, FACTOR * peak_s))
         return self._usual_s
 

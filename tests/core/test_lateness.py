@@ -93,6 +93,12 @@ def test_one_slow_answer_does_not_count_even_if_requests_are_rare():
     assert lateness.late_s("a") == MIN_LATE_S
 
 
+def test_quick_answers_of_long_ago_do_not_keep_the_limit_low():
+    lateness = used_to(a=0.001, b=0.001)
+    answer(lateness, {"a": 0.04}, 1.0, 10)
+    assert lateness.late_s("a") == 0.08
+
+
 def test_overload_of_long_ago_is_forgotten_within_a_second_of_new_requests():
     lateness = used_to(a=0.3, b=0.3)
     answer(lateness, {"a": 0.001, "b": 0.001}, 60.0, 0.9)

@@ -12,6 +12,7 @@ from typing import Generic, TypeVar
 from dynamo_ray.core.lateness import MIN_LATE_S, HedgeBudget, Lateness
 
 BURST = 64
+SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 
 C = TypeVar("C")  # what identifies a coordinator
 
@@ -24,11 +25,11 @@ class Hedging(Generic[C]):
 
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
         """Return how long to wait for the answer to a request of `size` bytes before a ping."""
-        return self._answers.late_s(coordinator, size) - MIN_LATE_S / 2  # a ping is cheap
+        return SHARE * self._answers.late_s(coordinator, size)
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
-        return min(self._pings.late_s(coordinator), self._answers.late_s(coordinator))
+        return SHARE * min(self._pings.late_s(coordinator), self._answers.late_s(coordinator))
 
     def slow(self, now: float) -> frozenset[C]:
         """Return the coordinators to avoid, even if they answer pings again."""

@@ -208,11 +208,9 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         elif isinstance(result, ExactDone) and len(result.outcomes) == len(request.rows):
             failures = result.failures
             self.speculation.on_answer(call, self._now)
-            if not request.is_awaited:  # the owner that took over is no quicker, which must count
-                for other, sent in group.calls.items():
-                    if isinstance(sent, OwnerRequest) and sent.is_awaited:
-                        self.speculation.on_answer(other, self._now)
             self._on_results(request, result)
+            if not request.is_awaited:
+                self._on_hedge_lost(group)
         else:
             failures = _failure_of_all(result, len(request.rows), group.results.message.kinds)
         for failure in failures:
@@ -227,6 +225,13 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
                 request.tried |= {request.node}
                 self._send_to_next(request)
         self._close_if_done(group)
+
+    def _on_hedge_lost(self, group: RowGroup) -> None:
+        """Count how long the owners that took over have needed, without being quicker."""
+        for call, sent in group.calls.items():
+            if isinstance(sent, OwnerRequest) and sent.node not in self._slow:
+                if group.results.left.isdisjoint(sent.rows):  # or its timer is still needed
+                    self.speculation.on_answer(call, self._now)
 
     def _on_results(self, request: OwnerRequest, done: ExactDone) -> None:
         results = request.group.results

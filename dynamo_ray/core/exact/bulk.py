@@ -74,7 +74,7 @@ class BulkProposer(Proposer):
         self.is_enabled = False
         """Whether all nodes have the feature level for bulk rounds."""
         self.rules = BulkRules()
-        self.on_unvoted: Callable[[Accept], None] = lambda accept: None
+        self.on_unvoted: Callable[[Accept], None] | None = None
         """Called for a round that ends without this node's vote. The others may still accept it."""
         self._bulks: dict[bytes, BulkRound] = {}  # by `Accept.following`
         self._in_bulk: set[KeyRef] = set()
@@ -243,7 +243,7 @@ class BulkProposer(Proposer):
         """Give up a batched Paxos round, and retry each of its writes in a full round."""
         bulk = self._bulks.pop(id_)
         self._in_bulk.difference_update(bulk.places)
-        if not bulk.has_own_vote:
+        if not bulk.has_own_vote and self.on_unvoted is not None:
             self.on_unvoted(bulk.accept)
         request = bulk.request or PendingRequest(bulk.to, bulk.message, bulk.expires_ms)
         refusals = Counter(at for refused in bulk.refusals for at in set(refused))

@@ -114,7 +114,7 @@ def test_client_fails_over_to_another_zone_only_after_all_local_coordinators_die
 
 @pytest.mark.extended
 @pytest.mark.parametrize("per_s", [20, 300], ids=["lightly used", "busy"])
-def test_latency_stays_below_100_ms_when_one_machine_hangs(per_s):
+def test_latency_stays_below_30_ms_when_one_machine_hangs(per_s):
     with cluster_of(6, 4) as cluster:
         load = Load(cluster, per_s=per_s)
         cluster.model.wait(0.25)
@@ -124,7 +124,7 @@ def test_latency_stays_below_100_ms_when_one_machine_hangs(per_s):
         cluster.model.wait(0.8)
         load.stop()
         assert not latencies.failed
-        assert 30 <= latencies.percentile_ms(100) < 100
+        assert 10 <= latencies.percentile_ms(100) < 30
 
 
 @pytest.mark.extended

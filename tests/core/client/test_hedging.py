@@ -16,7 +16,7 @@ def client_at(answer_s=0.001, **distances_s):
 
 def test_distant_nodes_delay_the_ping_but_not_the_hedge_after_it():
     hedging = client_at(0.04, a=0.0, b=0.0)
-    assert hedging.ping_after_s("a") > 0.06 and hedging.hedge_after_s("a") == MIN_LATE_S
+    assert hedging.ping_after_s("a") > 0.05 and hedging.hedge_after_s("a") <= MIN_LATE_S
 
 
 def test_request_is_hedged_only_if_another_coordinator_is_healthy():

@@ -329,6 +329,14 @@ def test_write_is_hedged_as_a_possible_duplicate_if_its_owner_is_late_and_silent
     assert later.node == B and not later.message.again
 
 
+def test_second_owner_is_still_timed_after_an_answer_of_the_first_that_is_not_final() -> None:
+    at = Coordinating()
+    at.requests.on_wake(LATE_S, WALL, never_heard)
+    at.reply(1, REFUSED, LATE_S)
+    (third,) = at.requests.on_wake(at.requests.wakes_at(), WALL, never_heard)
+    assert third.node == C
+
+
 def test_write_is_not_hedged_while_its_owner_answers_other_calls() -> None:
     """It may be waiting for a contended key, for which a second proposer would compete."""
     at = Coordinating()
