@@ -82,8 +82,8 @@ def advice_of(node: NodeHost) -> str:
 
 
 @contextmanager
-def story(**changes: Any) -> Iterator[Story]:
-    with Run(1, replace(PLAN, **changes), ()) as run:
+def story(seed: int = 1, **changes: Any) -> Iterator[Story]:
+    with Run(seed, replace(PLAN, **changes), ()) as run:
         run.begin()
         run.world.run(1)
         yield (told := Story(run))
@@ -292,10 +292,11 @@ def repaired_log_revives_nothing() -> None:
 
 
 def data_stays_if_all_logs_are_damaged() -> None:
-    with story() as s:
-        _lose_the_deletion(s, s.nodes)
-        s.start()
-        assert s.holders(b"live") == s.nodes
+    for seed in (1, 2, 3):  # the order in which the nodes hear from each other matters
+        with story(seed) as s:
+            _lose_the_deletion(s, s.nodes)
+            s.start()
+            assert s.holders(b"live") == s.nodes
 
 
 def damaged_logs_keep_the_writes_that_the_third_owner_missed(crashes: bool = False) -> None:

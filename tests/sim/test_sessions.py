@@ -306,7 +306,7 @@ def test_clock_of_a_key_that_never_rests_does_not_grow_with_restarts(native):
             store.restart(store.nodes[0])
             context = store.call(write_for(1, context))
         assert store.size(b"k") > size
-        store.call(write_for(25, context))  # the marks of hedged puts take longest
+        store.call(write_for(25, context))  # hedged puts have left duplicates and marks too
         assert store.size(b"k") == size
 
 

@@ -43,6 +43,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     normalize_marks,
     replaced_puts,
     with_mark,
+    with_outdated_covered,
 )
 from dynamo_ray.core.versions.expiry import expiry_of
 from dynamo_ray.core.versions.merge import merge_into, replaced
@@ -339,6 +340,8 @@ class Replica:
         expiry_ms = expiry_of(ttl_ms, now_ms)
         try:
             context = context and self.pruned.filter(key, context)
+            if held is not None and context:
+                context = with_outdated_covered(context, held)
             others_ms = replaced_expiry_ms(held, context) if expiry_ms or value is None else None
             if value is None:  # a tombstone is needed only until all that it replaces has expired
                 expiry_ms = others_ms or 0

@@ -12,11 +12,12 @@ rule one-event in docs/internals/invariants.md.
 #     shown       Cancels "replaced", where puts may each have overwritten a version of another.
 #
 # Hidden versions may thus be needed again, so they stay in the state until a write that has seen
-# them overwrites them.
+# them overwrites them. Those of a put with a context are not, so their writer drops them.
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from functools import reduce
 
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.version import (
@@ -24,7 +25,9 @@ from dynamo_ray.core.versions.version import (
     State,
     clock_of,
     decode,
+    decode_clock,
     encode,
+    encode_clock,
     hide_expired,
     hide_puts,
 )
@@ -125,6 +128,20 @@ def hidden_puts(state: State) -> set[bytes]:
         return replaced
     held = {version.put_id for version in state.versions}
     return set() if held <= replaced else held & replaced - shown_puts(state.clock)
+
+
+def with_outdated_covered(context: bytes, state: bytes) -> bytes:
+    """Return a put's `context`, extended by the hidden duplicates of puts that it has seen.
+
+    A writer that only passes on the contexts of its own puts never reads those versions, so they
+    would pile up until the key has too many siblings.
+    """
+    if not has_marks(state) or not has_marks(context):
+        return context
+    held, seen = decode(state), decode_clock(context)
+    outdated = hidden_puts(held) & _puts_with(_SEEN_WITH_CONTEXT, seen)
+    dots = [version.dot for version in held.versions if version.put_id in outdated]
+    return encode_clock(reduce(Clock.with_dot, dots, seen)) if dots else context
 
 
 def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:

@@ -125,11 +125,19 @@ static int choose_dot(Node *node, const Row *row, const State *held, NewVersion 
     return 1;
 }
 
+static bool has_hidden_version(const State *held) {
+    if (held == NULL || held->version_count < 2) return false;
+    FOR_EACH_VERSION(version, held)
+        if (has_replaced_mark(held, put_id_of(&version))) return true;
+    return false;
+}
+
 /* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
- * is not a valid clock. */
+ * is not a valid clock, or if `with_outdated_covered` may extend it. */
 static bool find_replaced(const Row *row, const State *held, State *replaced) {
     if (row->context.ptr != NULL)
-        return parse_state(replaced, row->context) && replaced->version_count == 0;
+        return parse_state(replaced, row->context) && replaced->version_count == 0 &&
+               (mark_count(replaced) == 0 || !has_hidden_version(held));
     *replaced = held != NULL ? *held : state_of((Slice){EMPTY_CLOCK, CLOCK_AT});
     return true;
 }
