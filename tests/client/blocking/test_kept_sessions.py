@@ -202,6 +202,10 @@ def test_client_by_name_works_after_the_secret_has_changed(worker, coordination)
     task("carts", coordination=coordination)
     steps = *steps_to_new(worker.cluster.secrets, NEW), [NEW]
     worker.threaded.run(hand_out(worker.cluster, *steps, pause_s=0))
+    # Without pauses the change also ends the connections between the members.
+    coordinators = worker.cluster.coordinators.values()
+    wait(lambda: all(peer.connected for one in coordinators for peer in one.peers.values()))
+    wait(lambda: not any(one.detector.suspected for one in coordinators))
     task("carts", coordination=coordination)
 
 
