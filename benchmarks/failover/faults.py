@@ -21,7 +21,7 @@ EXIT_S = 10.0
 
 
 class Fault(NamedTuple):
-    """What happens to the server that has a role, such as "master"."""
+    """A fault to inject into the server that has a given role, such as "master"."""
 
     role: str
     kind: str

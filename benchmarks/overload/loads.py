@@ -39,7 +39,7 @@ LOADS = [
 
 
 class Turn(NamedTuple):
-    """One turn under a load. `counts` has its "puts", "failed", "siblings" and "hedged"."""
+    """The result of one timed load. `counts` has "puts", "failed", "siblings" and "hedged"."""
 
     seconds: float
     counts: Counter[str]

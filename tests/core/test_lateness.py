@@ -19,7 +19,7 @@ from dynamo_ray.core.lateness import (
 
 
 def answer(lateness, took_s, start=0.0, seconds=1.0, gap_s=0.05):
-    """Let each member in `took_s` answer regularly, and return the time afterwards."""
+    """Record regular replies from each member in `took_s`, and return the end time."""
     for step in range(round(seconds / gap_s)):
         for member, one_s in took_s.items():
             lateness.on_answer(member, one_s, start + step * gap_s)

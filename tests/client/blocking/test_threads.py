@@ -226,7 +226,8 @@ def test_exception_of_a_signal_handler_ends_only_the_interrupted_operation(threa
 
 
 def test_garbage_collector_does_not_run_while_replies_are_handed_out(threads):
-    """It could run any Python code. Without its free list, each result needs a new tuple."""
+    # A collection could run any Python code. Without the free list of tuples, each result
+    # allocates one, which could start a collection.
     keys, seen = [b"%d" % number for number in range(64)], set()
     gets = [threads.start(threads.setup.client.get, key) for key in keys]
     frames = b"".join(threads.frame(key, GetDone([None], [key], False)) for key in keys)

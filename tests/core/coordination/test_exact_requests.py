@@ -338,7 +338,7 @@ def test_second_owner_is_still_timed_after_an_answer_of_the_first_that_is_not_fi
 
 
 def test_write_is_not_hedged_while_its_owner_answers_other_calls() -> None:
-    """It may be waiting for a contended key, for which a second proposer would compete."""
+    # The owner may be waiting for a contended key, for which a second proposer would compete.
     at = Coordinating()
     assert at.requests.on_wake(LATE_S, WALL, lambda node: 0.01) == []
     (hedged,) = at.requests.on_wake(at.requests.wakes_at(), WALL, never_heard)
