@@ -127,8 +127,11 @@ class DiskCheck:
         if report.node in self._gone:
             return
         self._reports[report.node] = report
-        if report.own is not None:
-            self.state = replace(self.state, seen={**self.state.seen, report.node: report.own})
+        if (own := report.own) is not None:
+            # Requests and replies use different connections, so reports can overtake each other.
+            known = self.state.seen.get(report.node, own)
+            latest = max(own, known) if own.disk == known.disk else own
+            self.state = replace(self.state, seen={**self.state.seen, report.node: latest})
         self._to_adopt = latest_of(self._to_adopt, report.required.values())
         self._judge(report.seen, report.required.get(self._me))
 

@@ -96,3 +96,16 @@ def test_confirmed_bookmarks_are_due_before_the_second_confirm() -> None:
         confirmed.add(at(1), now_ms)
         assert not confirmed.take_due(now_ms + 12_000)
         assert confirmed.take_due(now_ms + 18_000) == [at(1)]
+
+
+def test_delayed_report_does_not_set_a_bookmark_back() -> None:
+    check = restarted()
+
+    def seen_after(own):
+        check.on_report(Report(B, own, None, {}, BOTH))
+        return check.report_for(B, None).seen
+
+    latest, of_new_disk = at(5, run=3, node=B), Bookmark(B, 2, 0, 0, disk=8)
+    assert seen_after(latest) == latest
+    assert seen_after(at(4, run=3, node=B)) == seen_after(at(9, run=2, node=B)) == latest
+    assert seen_after(of_new_disk) == of_new_disk  # whose machine's clock is behind
