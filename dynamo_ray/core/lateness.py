@@ -103,6 +103,13 @@ class Lateness(Generic[M]):
         """Forget a member's distance, because it may return elsewhere."""
         self._distances_s.pop(member, None)
 
+    def may_learn(self, member: M, took_s: float, now: float) -> bool:
+        """Return False if `on_answer` is needless, as it is for most answers under load."""
+        if not (steps := self._peaks.get(member)) or member in self.slow:
+            return True
+        peak_s, at = steps[-1]
+        return now >= at + STEP_S or (took_s > peak_s and FACTOR * took_s > MIN_LATE_S)
+
     def on_answer(self, member: M, took_s: float, now: float, size: int = 0) -> None:
         """Record a request's latency, or the highest of several."""
         if member in self.slow:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from dynamo_ray.core.lateness import (
@@ -187,3 +189,17 @@ def test_budget_saves_only_a_burst_and_recovers_from_any_debt():
     budget.spend(1_000_000)
     budget.on_tick(604_801.0)
     assert budget.left == 1
+
+
+@pytest.mark.parametrize("mean_s", [0.001, 0.02])
+def test_most_answers_can_be_skipped_without_a_change_of_the_estimate(mean_s):
+    random, whole, sparing, skipped = Random(1), Lateness(), Lateness(), 0
+    for step in range(5000):
+        answered = random.choice("abc"), random.expovariate(1 / mean_s), step / 1000
+        whole.on_answer(*answered)
+        if sparing.may_learn(*answered):
+            sparing.on_answer(*answered)
+        else:
+            skipped += 1
+        assert sparing.usual_s == whole.usual_s
+    assert skipped > 4000

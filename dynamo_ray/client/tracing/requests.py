@@ -124,6 +124,7 @@ class _Recorder:
         self._began, self._at_ms = runtime.monotonic(), round(runtime.wall_s() * 1000, 3)
         self._context = copy_context()
         self.attempts: list[Attempt] = []
+        self.timer = self.session.channels.timer
 
     def now_ms(self) -> float:
         return round(1000 * (runtime.monotonic() - self._began), 3)
@@ -151,7 +152,7 @@ class _Recorder:
     def hedge_after_s(self, traced: _TracedChannel) -> float:
         return self.session.channels.hedge_after_s(traced.channel)
 
-    def on_answers(self, traced: _TracedChannel, count: int, slowest_s: float, size: int) -> None:
+    def on_answer(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""
 
     def try_hedge(self, traced: _TracedChannel) -> bool:

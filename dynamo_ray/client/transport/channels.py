@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Protocol, cast
 
+from dynamo_ray.client.transport.shared_timer import SharedTimer
 from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.client.key_routing import routing_table
 from dynamo_ray.core.client.locality import Choice, Locality, are_spread
@@ -80,6 +81,7 @@ class Channels:
         self._unhealthy: dict[Channel, IsAlive] = {}
         self._unhealthy_since: dict[str, float] = {}
         self._hedging = Hedging[Channel]()
+        self.timer = SharedTimer(self._hedging.earliest_ping_s)
         self._avoided: frozenset[Channel] = frozenset()  # unhealthy or slow
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}
@@ -207,9 +209,12 @@ class Channels:
     def hedge_after_s(self, channel: Channel) -> float:
         return self._hedging.hedge_after_s(channel)
 
-    def on_answers(self, channel: Channel, count: int, slowest_s: float, size: int = 0) -> None:
+    def on_answers(self, channel: Channel, count: int, slowest_s: float) -> None:
         """Record `count` answers to small requests, and the highest of their latencies."""
-        self._hedging.on_answers(channel, count, slowest_s, runtime.monotonic(), size)
+        self._hedging.on_answers(channel, count, slowest_s, runtime.monotonic())
+
+    def on_answer(self, channel: Channel, request: Any, took_s: float) -> None:
+        self._hedging.on_answer(channel, request, took_s, runtime.monotonic())
 
     def try_hedge(self, late: Channel) -> bool:
         """Return whether a request may also go to another coordinator, and count it if so."""

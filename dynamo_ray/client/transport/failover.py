@@ -13,12 +13,10 @@ from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
+from dynamo_ray.core.client.hedging import small_size
 from dynamo_ray.core.client.replies import is_final, select_rows, widened
-from dynamo_ray.core.coordination.speculation import size_of
-from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
-from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.errors import Failure
 
 GRACE_S = 0.25
@@ -151,15 +149,15 @@ class Request:
         "_awaits",
         "_current",
         "_ends_at",
+        "_first",
         "_max_patience_s",
         "_on_answer",
         "_original",
         "_patience_s",
         "_pool",
-        "_sent_at",
-        "_size",
         "_timer",
         "_work",
+        "sent_at",
     )
 
     def __init__(
@@ -191,17 +189,16 @@ class Request:
         self._attempts = Attempts(message, ordered)
         self._work = len(message.keys)
         self._current: Channel | None = None
-        loop = asyncio.get_running_loop()
-        self._ends_at = loop.time() + timeout_s + GRACE_S
+        now = asyncio.get_running_loop().time()
+        self._ends_at = now + timeout_s + GRACE_S
         self._max_patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
-        self._patience_s, self._sent_at = self._max_patience_s, loop.time() - waited_s
-        self._size = _small_size(message) if ordered and first is None else 0
-        waits_s = self._max_patience_s
-        if self._size:
-            self._patience_s = 0.0  # until the first ping
-            waits_s = min(waits_s, pool.channels.ping_after_s(ordered[0], self._size))
-        waits_s = max(0.0, waits_s - waited_s)
-        self._timer = loop.call_later(waits_s, self._check_alive, context=Context())
+        self._patience_s, self.sent_at = self._max_patience_s, now - waited_s
+        self._first = ordered[0] if ordered and first is None else None  # until it has replied
+        self._timer: asyncio.TimerHandle | None = None
+        if sent_to is None:
+            pool.channels.timer.add(self)
+        else:
+            self.start_timer()
         pool.begun()
         effects = self._attempts.start()
         if first is not None:
@@ -213,10 +210,22 @@ class Request:
         else:
             self._perform(effects)
 
+    def start_timer(self) -> None:
+        """Schedule the first check of whether the coordinator is alive."""
+        loop, wait_s = asyncio.get_running_loop(), self._max_patience_s
+        if self._first is not None and (size := small_size(self._original)):
+            self._patience_s = 0.0  # until the first ping
+            wait_s = min(wait_s, self._pool.channels.ping_after_s(self._first, size))
+        wait_s = max(0.0, self.sent_at + wait_s - loop.time())
+        self._timer = loop.call_later(wait_s, self._check_alive, context=Context())
+
     def _perform(self, effects: Effects[Channel]) -> None:
         for effect in effects:
             if isinstance(effect, Answered):
-                self._timer.cancel()
+                if self._timer is None:
+                    self._pool.channels.timer.remove(self)
+                else:
+                    self._timer.cancel()
                 self._pool.ended()
                 self._on_answer(effect.reply)
             elif effect.wait_s:
@@ -303,10 +312,9 @@ class Request:
     ) -> None:
         """Handle the reply to `request`, of which only `rows` were sent, if those are given."""
         self._pool.channels.ended(channel, self._work)
-        if self._size and channel is self._attempts.first:
-            took_s = asyncio.get_running_loop().time() - self._sent_at
-            self._pool.channels.on_answers(channel, 1, took_s, self._size)
-            self._size = 0
+        if channel is self._first:
+            self._first, took_s = None, asyncio.get_running_loop().time() - self.sent_at
+            self._pool.channels.on_answer(channel, self._original, took_s)
         try:
             message = from_fields(kind, fields)
         except BadMessageError as error:
@@ -345,10 +353,3 @@ class Request:
             self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * stall_s)
         else:
             self._perform(self._attempts.on_deadline())
-
-
-def _small_size(message: Any) -> int:
-    """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
-    if type(message) not in (ClientGet, ClientPut, ClientExact) or len(message.keys) > MAX_KEYS:
-        return 0
-    return size_of(message)

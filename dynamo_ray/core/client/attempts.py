@@ -108,11 +108,6 @@ class Attempts(Generic[C]):
         return self._retried_rows or range(len(self._message.keys))
 
     @property
-    def first(self) -> C:
-        """The coordinator of the first attempt."""
-        return self._tried[0]
-
-    @property
     def is_first(self) -> bool:
         """Whether no other coordinator has been tried, or found silent."""
         return len(self._tried) == 1 and not self._silent

@@ -7,14 +7,24 @@ that ping is late too. Times are monotonic, in seconds.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from dynamo_ray.core.lateness import MIN_LATE_S, HedgeBudget, Lateness
+from dynamo_ray.core.coordination.speculation import size_of
+from dynamo_ray.core.lateness import MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
+from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 
 BURST = 64
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 
 C = TypeVar("C")  # what identifies a coordinator
+
+
+def small_size(request: Any) -> int:
+    """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
+    if type(request) not in (ClientGet, ClientPut, ClientExact) or len(request.keys) > MAX_KEYS:
+        return 0
+    return size_of(request)
 
 
 class Hedging(Generic[C]):
@@ -27,6 +37,10 @@ class Hedging(Generic[C]):
         """Return how long to wait for the answer to a request of `size` bytes before a ping."""
         return SHARE * self._answers.late_s(coordinator, size)
 
+    def earliest_ping_s(self) -> float:
+        """Return a lower bound of `ping_after_s`."""
+        return SHARE * self._answers.usual_s
+
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
         return SHARE * min(self._pings.late_s(coordinator), self._answers.late_s(coordinator))
@@ -36,11 +50,14 @@ class Hedging(Generic[C]):
         self._answers.on_tick(now)
         return self._answers.slow
 
-    def on_answers(
-        self, coordinator: C, count: int, slowest_s: float, now: float, size: int = 0
-    ) -> None:
+    def on_answers(self, coordinator: C, count: int, slowest_s: float, now: float) -> None:
         self._budget.requests += count
-        self._answers.on_answer(coordinator, slowest_s, now, size)
+        self._answers.on_answer(coordinator, slowest_s, now)
+
+    def on_answer(self, coordinator: C, request: Any, took_s: float, now: float) -> None:
+        self._budget.requests += 1
+        if self._answers.may_learn(coordinator, took_s, now) and (size := small_size(request)):
+            self._answers.on_answer(coordinator, took_s, now, size)
 
     def on_ping(self, coordinator: C, took_s: float, now: float) -> None:
         self._answers.on_heard(coordinator, now)

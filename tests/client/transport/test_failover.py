@@ -164,3 +164,23 @@ def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() 
         assert len(silent.asked) == 1
 
     run_scenario(scenario)
+
+
+def test_only_a_request_that_waits_gets_a_timer_of_its_own(monkeypatch) -> None:
+    timed, usual = [], Request.start_timer
+    monkeypatch.setattr(Request, "start_timer", lambda self: timed.append(self) or usual(self))
+
+    async def scenario() -> None:
+        one, replies = Coordinator(), []
+        pool = Coordinators(one)
+        for _ in range(100):
+            Request(pool, PUT, 5.0, replies.append, lambda row: True)
+            await asyncio.sleep(0.001)
+            one.answer(DONE)
+        waiting = Request(pool, PUT, 5.0, replies.append, lambda row: True)
+        await asyncio.sleep(pool.channels.ping_after_s(one) + 0.001)
+        assert (timed, one.listened) == ([waiting], 1)
+        one.answer(DONE)
+        assert replies == [DONE] * 101
+
+    run_scenario(scenario)
