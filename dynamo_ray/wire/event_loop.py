@@ -11,7 +11,9 @@ import asyncio
 import math
 import select
 import selectors
+import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import uvloop
@@ -34,6 +36,26 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
 
+@dataclass(eq=False)
+class InlineTimer:
+    """A timer that can postpone itself without ending inline serving."""
+
+    due: float
+    postponed: Callable[[], float | None]
+    callback: Callable[[], None]
+    pending: set[InlineTimer]
+    _fired: asyncio.Handle | None = None
+
+    def cancel(self) -> None:
+        self.pending.discard(self)
+        if self._fired is not None:
+            self._fired.cancel()
+
+    def fire(self) -> None:
+        self.pending.remove(self)
+        self._fired = asyncio.get_running_loop().call_soon(self.callback)
+
+
 class InlineLoop(asyncio.SelectorEventLoop):
     """An event loop in which C code serves simple requests while the loop waits."""
 
@@ -49,6 +71,17 @@ class InlineLoop(asyncio.SelectorEventLoop):
     def call_on_wait(self, on_wait: OnWait | None) -> None:
         """Run `on_wait` before each I/O wait. It may return a function to run after the wait."""
         self._waits.on_wait = on_wait
+
+    def call_unless_postponed(
+        self, due: float, postponed: Callable[[], float | None], callback: Callable[[], None]
+    ) -> InlineTimer:
+        """Run `callback` at the time `due`, unless `postponed()` then returns a later time.
+
+        `postponed` runs during inline serving, so it must not use a connection, a log or the loop.
+        """
+        timer = InlineTimer(due, postponed, callback, self._waits.timers)
+        timer.pending.add(timer)
+        return timer
 
     def admit_callers(
         self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
@@ -113,23 +146,45 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         self.epoll: int = self.fileno()
         self.on_wait: OnWait | None = None
         self._inline_server, self._on_error = inline_server, on_error
-        self._wait = compiled.Poller(self.epoll, inline_server, connections, on_error).wait
+        self.timers: set[InlineTimer] = set()
+        self._poller = compiled.Poller(self.epoll, inline_server, connections, on_error)
         self._has_events = select.poll()
         self._has_events.register(self.epoll, select.POLLIN)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        ready, keys = [], self._fd_to_key  # `get_map` takes four calls for each lookup
+        for fd, events in self._wait_with_timers(timeout) if self.timers else self._wait(timeout):
+            key = keys.get(fd)
+            if key is not None:
+                ready.append((key, events & key.events))
+        return ready
+
+    def _wait(self, timeout: float | None) -> list[tuple[int, int]]:
         if self.on_wait is not None and timeout != 0:
             try:
                 timeout = self._wait_with_callers(self.on_wait, timeout)
             except Exception as error:
                 self._on_error(None, error)
                 timeout = 0
-        ready, keys = [], self._fd_to_key  # `get_map` takes four calls for each lookup
-        for fd, events in self._wait(timeout):
-            key = keys.get(fd)
-            if key is not None:
-                ready.append((key, events & key.events))
-        return ready
+        return self._poller.wait(timeout)
+
+    def _wait_with_timers(self, timeout: float | None) -> list[tuple[int, int]]:
+        ends_at = math.inf if timeout is None else time.monotonic() + timeout
+        try:
+            while True:
+                timer, now = min(self.timers, key=lambda one: one.due), time.monotonic()
+                if timer.due <= now:
+                    if (due := timer.postponed()) is None:
+                        timer.fire()
+                        return self._wait(0)
+                    timer.due = due
+                elif ends_at <= timer.due or self.on_wait is not None:
+                    return self._wait(max(0.0, min(ends_at, timer.due) - now))
+                elif (events := self._poller.serve(timer.due - now)) is not None:
+                    return events
+        except BaseException:  # raised by a signal handler, for example
+            self._inline_server.end()
+            raise
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
         """Block until an I/O event or `timeout`, lending sockets to application threads meanwhile.

@@ -26,6 +26,7 @@ from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import has_poller
+from dynamo_ray.server.coordinator.late_requests import LateRequests
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.storage import disk as disks
@@ -547,5 +548,46 @@ def test_damaged_frame_that_takes_several_reads_closes_its_connection(tmp_path):
             peer.connection._transport.write(frame[:-1] + b"!")
             await until(lambda: there.fault is not None)
             assert list(states_of(peer.node)) == [b"first"]
+
+    run(scenario())
+
+
+def test_postponed_timer_does_not_end_inline_serving_or_delay_other_timers():
+    async def scenario():
+        loop, events, selects = asyncio.get_running_loop(), [], []
+        usual, fired = loop._waits.select, loop.create_future()
+        loop._waits.select = lambda timeout: selects.append(timeout) or usual(timeout)
+
+        def postponed():
+            events.append("postponed")
+            return None if len(events) > 30 else loop.time() + 0.002
+
+        loop.call_unless_postponed(loop.time(), postponed, lambda: fired.set_result(None))
+        loop.call_unless_postponed(loop.time(), lambda: None, events.clear).cancel()
+        loop.call_later(0.01, events.append, "other")
+        await fired
+        assert len(events) == 31 and events.index("other") < 10
+        assert len(selects) < 10 and not loop._waits.timers
+
+    with asyncio.Runner(loop_factory=InlineLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 30))
+
+
+def test_timer_that_steady_puts_have_postponed_still_finds_a_late_one(tmp_path, monkeypatch):
+    settings = replace(Settings(), times=replace(Settings().times, suspect_s=30.0))
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
+            client = await cluster.connect()
+            speculation = cluster.coordinators["c1"].coordinator.speculation
+            with counting(monkeypatch, LateRequests, "_postponed") as calls:
+                while len(calls) < 3:
+                    await client.put(b"key", b"old")
+            await until(lambda: not speculation.slow)
+            before = speculation.speculated
+            cluster.hang(cluster.owners_of(b"key")[0])
+            with counting(monkeypatch, LateRequests, "_fall_back") as found:
+                await client.put(b"key", b"new", timeout_s=10)
+            assert found and speculation.speculated > before
 
     run(scenario())

@@ -118,7 +118,7 @@ static bool handle_event(Poller *poller, const struct epoll_event *event, PyObje
     return rc >= 0;
 }
 
-/* Wait once, and handle the events. Returns 1 to wait again, 0 to return, and -1 on error. */
+/* Wait once, and handle the events. Returns 1, 0 if Python is needed, or -1 on error. */
 static int poll_once(Poller *poller, double deadline, PyObject *ready) {
     struct epoll_event events[MAX_EVENTS];
     InlineServer *server = poller->server;
@@ -134,12 +134,10 @@ static int poll_once(Poller *poller, double deadline, PyObject *ready) {
     for (int i = 0; i < count; i++)
         if (!handle_event(poller, &events[i], ready)) return -1;
     if (!server_flush(server) && !report_error(poller, Py_None)) return -1;
-    return count > 0 && !server->has_run_python && PyList_GET_SIZE(ready) == 0 &&
-           system_monotonic() < deadline;
+    return count >= 0 && !server->has_run_python && PyList_GET_SIZE(ready) == 0;
 }
 
-/* wait(seconds or None) */
-static PyObject *poller_wait(Poller *poller, PyObject *timeout) {
+static PyObject *serve(Poller *poller, PyObject *timeout, bool keeps_serving) {
     double seconds = timeout == Py_None ? INFINITY : PyFloat_AsDouble(timeout);
     double deadline = system_monotonic() + seconds;
     PyObject *ready = PyErr_Occurred() ? NULL : PyList_New(0);
@@ -147,9 +145,23 @@ static PyObject *poller_wait(Poller *poller, PyObject *timeout) {
     poller->server->has_run_python = false;
     int rc;
     do rc = poll_once(poller, deadline, ready);
-    while (rc == 1);
+    while (rc == 1 && system_monotonic() < deadline);
+    if (rc == 1 && keeps_serving) {
+        Py_DECREF(ready);
+        Py_RETURN_NONE;
+    }
     if (!server_end(poller->server) && (rc < 0 || !report_error(poller, Py_None))) Py_CLEAR(ready);
     return ready;
+}
+
+/* wait(seconds or None) */
+static PyObject *poller_wait(Poller *poller, PyObject *timeout) {
+    return serve(poller, timeout, false);
+}
+
+/* serve(seconds) */
+static PyObject *poller_serve(Poller *poller, PyObject *timeout) {
+    return serve(poller, timeout, true);
 }
 
 /* Poller(epoll's file descriptor, server, conns, on_error) */
@@ -191,6 +203,8 @@ static PyMethodDef poller_methods[] = {
     {"wait", (PyCFunction)poller_wait, METH_O,
      "Serve connections until Python is needed. Return (file descriptor, events) of the ready "
      "sockets."},
+    {"serve", (PyCFunction)poller_serve, METH_O,
+     "Wait likewise, but return None without ending inline serving if only the time has passed."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.process import runtime
+from dynamo_ray.wire.event_loop import InlineLoop, InlineTimer
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Coordinator
@@ -31,7 +32,7 @@ class LateRequests:
     ) -> None:
         self._compiled, self._nodes, self._tick_s, self._end = compiled, nodes, tick_s, end
         self._kinds = (False, ordinary), (True, exact)
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | InlineTimer | None = None
         self._due = inf
         self._told: list[object] = [None, None]
 
@@ -61,21 +62,40 @@ class LateRequests:
         if compiled.needs_timer & ~compiled.has_timer or (compiled.unanswered and not self._timer):
             self._set_timer(min(self._due, compiled.late_at()))
 
-    def _set_timer(self, due: float) -> None:
-        compiled, now = self._compiled, runtime.monotonic()
+    def _cover_requests(self, due: float, now: float) -> float:
+        """Tell the C code that a timer covers its next requests. Return that timer's time."""
+        compiled = self._compiled
         # Under steady load the timer keeps running, because each start ends inline serving.
         compiled.has_timer, compiled.needs_timer = compiled.has_timer | compiled.needs_timer, 0
         for is_exact, one in self._kinds:
             if compiled.has_timer & 1 << is_exact:
                 due = min(due, now + one.lateness.usual_s)
-        if due < self._due:
+        return max(due, now)
+
+    def _set_timer(self, due: float) -> None:
+        now = runtime.monotonic()
+        if (due := self._cover_requests(due, now)) < self._due:
             if self._timer is not None:
                 self._timer.cancel()
-            self._due = due = max(due, now)
-            self._timer = asyncio.get_running_loop().call_later(due - now, self._on_timer, due)
+            self._due, loop = due, asyncio.get_running_loop()
+            if isinstance(loop, InlineLoop):
+                self._timer = loop.call_unless_postponed(due, self._postponed, self._on_timer)
+            else:
+                self._timer = loop.call_later(due - now, self._on_timer)
 
-    def _on_timer(self, due: float) -> None:
-        now = runtime.monotonic()
+    def _postponed(self) -> float | None:
+        """Return the timer's next time, or None if `_on_timer` has more to do than to set it."""
+        compiled, now = self._compiled, runtime.monotonic()
+        if not compiled.needs_timer or compiled.fall_back_if_answered(now - self._tick_s):
+            return None
+        if (late_at := compiled.late_at()) <= now:
+            return None
+        compiled.has_timer = 0
+        self._due = self._cover_requests(late_at, now)
+        return self._due
+
+    def _on_timer(self) -> None:
+        now, due = runtime.monotonic(), self._due
         late_at = self._compiled.late_at()
         try:
             # The tick does this too, but a hung node's requests of a whole tick would block others.
