@@ -11,15 +11,19 @@ from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     EXPIRY_AT,
     KIND_AT,
+    KIND_IN_VERSION,
     PAYLOAD_AT,
     SIMPLE_EXPIRY,
+    VERSION,
     WALL_AT,
     Kind,
     State,
     clock_of,
     decode,
+    has_one_version,
     is_simple,
     never_expires,
+    versions_at,
 )
 from dynamo_ray.errors import shown
 from dynamo_ray.native import module
@@ -157,16 +161,18 @@ class Found(FoundBase, Generic[V_co]):
         state: Any = self._state
         if state is None:
             return ()
-        if is_simple(state):
-            return (state[PAYLOAD_AT:],) if state[KIND_AT] == Kind.VALUE else ()
+        if has_one_version(state):
+            at = versions_at(state)
+            is_value = state[at + KIND_IN_VERSION] == Kind.VALUE
+            return (state[at + VERSION.size :],) if is_value else ()
         return tuple(dict.fromkeys(sibling.value for sibling in _siblings_in(state)))
 
     @property
     def found(self) -> bool:
         """True if the key holds a value."""
         state = self._state
-        if state is not None and is_simple(state):
-            return state[KIND_AT] == Kind.VALUE
+        if state is not None and has_one_version(state):
+            return state[versions_at(state) + KIND_IN_VERSION] == Kind.VALUE
         return bool(_siblings_in(state))
 
     def __bool__(self) -> bool:

@@ -108,6 +108,16 @@ def is_simple(state: bytes) -> bool:
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_COUNTER] == state[SIMPLE_DOT_COUNTER]
 
 
+def has_one_version(state: bytes) -> bool:
+    return state[9:13] == b"\0\0\0\1"
+
+
+def versions_at(state: bytes) -> int:
+    """Return the offset at which a state's clock ends, and its versions begin."""
+    _, n_writers, n_beyond, _ = HEAD.unpack_from(state)
+    return int(HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size)
+
+
 def encode(state: State) -> bytes:
     vector, beyond = state.clock.vector, sorted(state.clock.beyond)
     writers = sorted({*vector, *(dot.writer for dot in beyond)})
