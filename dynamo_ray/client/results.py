@@ -20,10 +20,9 @@ from dynamo_ray.core.versions.version import (
     State,
     clock_of,
     decode,
-    has_one_version,
     is_simple,
     never_expires,
-    versions_at,
+    only_version_at,
 )
 from dynamo_ray.errors import shown
 from dynamo_ray.native import module
@@ -161,8 +160,7 @@ class Found(FoundBase, Generic[V_co]):
         state: Any = self._state
         if state is None:
             return ()
-        if has_one_version(state):
-            at = versions_at(state)
+        if at := only_version_at(state):
             is_value = state[at + KIND_IN_VERSION] == Kind.VALUE
             return (state[at + VERSION.size :],) if is_value else ()
         return tuple(dict.fromkeys(sibling.value for sibling in _siblings_in(state)))
@@ -171,8 +169,8 @@ class Found(FoundBase, Generic[V_co]):
     def found(self) -> bool:
         """True if the key holds a value."""
         state = self._state
-        if state is not None and has_one_version(state):
-            return state[versions_at(state) + KIND_IN_VERSION] == Kind.VALUE
+        if state is not None and (at := only_version_at(state)):
+            return state[at + KIND_IN_VERSION] == Kind.VALUE
         return bool(_siblings_in(state))
 
     def __bool__(self) -> bool:

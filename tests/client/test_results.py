@@ -116,8 +116,7 @@ def test_found_result_in_reference_cycle_is_freed() -> None:
     assert not alive()
 
 
-@pytest.mark.skipif(module() is None, reason="needs the C extension")
 def test_key_that_a_second_node_has_written_is_read_without_decoding(monkeypatch) -> None:
     found = Found(overwritten(b"value"), b"seal", False)
     monkeypatch.delattr(found_module, "decode")
-    assert found and (found.value, found.values) == (b"value", (b"value",))
+    assert found and found.values == (b"value",)

@@ -85,9 +85,7 @@ Effects = list[Attempt[C] | Answered]
 class Attempts(Generic[C]):
     def __init__(self, message: ClientRequest, coordinators: Sequence[C]) -> None:
         self._message = message
-        self._left = [
-            Attempt(one, message, PAUSE_S * turn) for turn in range(ROUNDS) for one in coordinators
-        ]
+        self._planned: list[Attempt[C]] | None = None
         self._coordinators = list(coordinators)
         self._tried: list[C] = []
         self._silent: list[C] = []
@@ -116,14 +114,28 @@ class Attempts(Generic[C]):
         """Return whether the put in `row` has succeeded, and is resent only to flag its id."""
         return self._unmarked is not None and row not in failed_rows(self._unmarked)
 
+    @property
+    def _left(self) -> list[Attempt[C]]:
+        """The attempts to come. They are planned late, because few requests need a second."""
+        if self._planned is None:
+            self._planned = [
+                Attempt(one, self._message, PAUSE_S * turn)
+                for turn in range(ROUNDS)
+                for one in self._coordinators
+            ][1:]
+        return self._planned
+
     def start(self) -> Effects[C]:
-        return self._try_next()
+        if not self._coordinators:
+            return self._give_up()
+        self._pending, self._tried = 1, self._coordinators[:1]
+        return [Attempt(self._tried[0], self._message)]
 
     def add(self, reachable: Sequence[C]) -> None:
         """Put newly discovered coordinators at the front of this request's failover order."""
         new = [one for one in reachable if one not in self._coordinators]
-        self._coordinators += new
         self._left[:0] = [Attempt(one, self._message) for one in new]
+        self._coordinators += new
 
     def on_reply(self, reply: ClientReply, request: ClientRequest | None = None) -> Effects[C]:
         if self.answered:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Generic, TypeVar
 
 from dynamo_ray.core.coordination.speculation import size_of
-from dynamo_ray.core.lateness import MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
+from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 
@@ -30,7 +30,7 @@ def small_size(request: Any) -> int:
 class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._answers = Lateness[C]()
-        self._pings = Lateness[C]()  # unlike answers, they do not wait for distant nodes or disks
+        self._quickest_s: dict[C, float] = {}
         self._budget = HedgeBudget(BURST)
 
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
@@ -43,7 +43,10 @@ class Hedging(Generic[C]):
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
-        return SHARE * min(self._pings.late_s(coordinator), self._answers.late_s(coordinator))
+        # A ping shares the answers' delays under load, but not their wait for nodes and disks.
+        distance_s = self._answers.distance_s(coordinator)
+        nodes_s = max(0.0, self._quickest_s.get(coordinator, 0.0) - distance_s)
+        return SHARE * (distance_s + max(MIN_LATE_S, self._answers.usual_s - FACTOR * nodes_s))
 
     def slow(self, now: float) -> frozenset[C]:
         """Return the coordinators to avoid, even if they answer pings again."""
@@ -52,18 +55,20 @@ class Hedging(Generic[C]):
 
     def on_answers(self, coordinator: C, count: int, slowest_s: float, now: float) -> None:
         self._budget.requests += count
-        self._answers.on_answer(coordinator, slowest_s, now)
+        self._record(coordinator, slowest_s, now, 0)
 
     def on_answer(self, coordinator: C, request: Any, took_s: float, now: float) -> None:
         self._budget.requests += 1
         if self._answers.may_learn(coordinator, took_s, now) and (size := small_size(request)):
-            self._answers.on_answer(coordinator, took_s, now, size)
+            self._record(coordinator, took_s, now, size)
+
+    def _record(self, coordinator: C, took_s: float, now: float, size: int) -> None:
+        self._answers.on_answer(coordinator, took_s, now, size)
+        self._quickest_s[coordinator] = min(took_s, self._quickest_s.get(coordinator, took_s))
 
     def on_ping(self, coordinator: C, took_s: float, now: float) -> None:
         self._answers.on_heard(coordinator, now)
         self._answers.on_round_trip(coordinator, took_s)
-        self._pings.on_round_trip(coordinator, took_s)
-        self._pings.on_answer(coordinator, took_s, now)
 
     def try_hedge(self, late: C, healthy: Iterable[C], now: float) -> bool:
         """Return whether a request may be sent to another coordinator, and count it if so."""
@@ -78,5 +83,6 @@ class Hedging(Generic[C]):
         return True
 
     def forget(self, coordinators: Collection[C]) -> None:
-        for lateness in self._answers, self._pings:
-            lateness.forget(coordinators)
+        self._answers.forget(coordinators)
+        for one in coordinators:
+            self._quickest_s.pop(one, None)

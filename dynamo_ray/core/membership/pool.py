@@ -138,7 +138,9 @@ def try_order(outstanding: Sequence[int], turn: int) -> list[int]:
     other = (one + 1 + turn // count % (count - 1)) % count
     if outstanding[other] < outstanding[one]:
         one, other = other, one
-    turned: Iterable[int] = (i % count for i in range(turn, turn + count)) if count > 2 else ()
+    if count == 2:
+        return [one, other]
+    turned = (i % count for i in range(turn, turn + count))
     return [one, other, *(i for i in turned if i not in (one, other))]
 
 

@@ -108,14 +108,12 @@ def is_simple(state: bytes) -> bool:
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_COUNTER] == state[SIMPLE_DOT_COUNTER]
 
 
-def has_one_version(state: bytes) -> bool:
-    return state[9:13] == b"\0\0\0\1"
-
-
-def versions_at(state: bytes) -> int:
-    """Return the offset at which a state's clock ends, and its versions begin."""
-    _, n_writers, n_beyond, _ = HEAD.unpack_from(state)
-    return int(HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size)
+def only_version_at(state: bytes) -> int:
+    """Return the offset of a state's only version, or 0 if it has none or several."""
+    if state.startswith(SIMPLE_HEAD):
+        return INDEX_AT
+    _, n_writers, n_beyond, count = HEAD.unpack_from(state)
+    return HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size if count == 1 else 0
 
 
 def encode(state: State) -> bytes:

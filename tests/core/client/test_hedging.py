@@ -35,3 +35,10 @@ def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():
 def test_number_of_hedges_is_limited():
     hedging = client_at(a=0.0, b=0.0)
     assert sum(hedging.try_hedge("a", "ab", 1.0) for _ in range(1000)) == BURST
+
+
+def test_load_delays_the_hedge_before_any_ping_has_been_late():
+    hedging = client_at(a=0.0, b=0.0)
+    for name in "ab":
+        hedging.on_answers(name, 1, 0.04, 0.5)
+    assert hedging.hedge_after_s("a") > 0.05
