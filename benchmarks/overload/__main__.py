@@ -1,10 +1,10 @@
 """Measures what hedging costs on an overloaded machine, where every member looks slow.
 
-    python -m benchmarks.overload [--against ../other/.venv/bin/python] [--rounds 5] [--seconds 3]
+    python -m benchmarks.overload [--against ../other/.venv/bin/python] [--rounds 5] [--seconds 20]
 
 Several client processes saturate five nodes, with and without CPU hogs beside them. Right after
 each turn, a light load shows whether the latency has recovered. With `--against`, the clusters of
-both checkouts run at once, and take turns. benchmarks/README.md has the method.
+both checkouts get their load at once. benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from benchmarks.overload.loads import LOADS, Load, Turn
@@ -26,15 +27,15 @@ def measure(
 ) -> list[dict[Load, list[Turn]]]:
     """Return each worker's turns under each load, after a turn that warms up."""
     turns: list[dict[Load, list[Turn]]] = [{load: [] for load in loads} for _ in workers]
-    sides = list(zip(workers, turns, strict=True))
     for is_exact in {load.is_exact for load in loads}:
         for ask in workers:
             ask(Load(is_exact), WARM_UP_S)
-    for _ in range(rounds):
-        for load in loads:
-            for ask, taken in sides:
-                taken[load].append(ask(load, seconds))
-        sides.reverse()  # so that no checkout always follows the other
+    # At the same time, because a shared machine's speed changes by more than hedging costs.
+    with ThreadPoolExecutor(len(workers)) as threads:
+        for load in [*loads] * rounds:
+            running = [threads.submit(ask, load, seconds) for ask in workers]
+            for taken, one in zip(turns, running, strict=True):
+                taken[load].append(one.result())
     return turns
 
 
@@ -45,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
     parser.add_argument("--only", default="", metavar="TEXT", help="the loads that contain it")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3, help="length of a turn")
+    parser.add_argument("--seconds", type=float, default=20, help="length of a turn")
     options = parser.parse_args(argv)
     if options.rounds < 1 or options.seconds < 0.1:
         parser.error("a measurement needs at least one round of 0.1 seconds")

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
+from functools import partial
 from itertools import count
+from threading import Barrier
 from types import SimpleNamespace
 
 import pytest
@@ -38,11 +40,16 @@ def test_caller_counts_puts_siblings_and_failures(monkeypatch: pytest.MonkeyPatc
     assert counts == Counter(puts=4, siblings=1, failed=1)
 
 
-def test_checkouts_take_turns_in_changing_order() -> None:
-    asked: list[str] = []
-    workers = [lambda *_: asked.append("a"), lambda *_: asked.append("b")]
-    measure(workers, [Load(False)], rounds=2, seconds=1)
-    assert "".join(asked) == "ab" + "ab" + "ba"
+def test_checkouts_get_their_load_at_once() -> None:
+    both, load = Barrier(2, timeout=30), Load(False)
+
+    def ask(name, load, seconds):
+        if seconds == 7:  # not while it warms up
+            both.wait()
+        return name
+
+    turns = measure([partial(ask, "a"), partial(ask, "b")], [load], rounds=2, seconds=7)
+    assert turns == [{load: ["a", "a"]}, {load: ["b", "b"]}]
 
 
 def test_table_compares_the_throughput_of_each_round() -> None:
