@@ -60,16 +60,13 @@ from dynamo_ray.wire.keys import PEER, READER, key_id, keys_by_id, peer_credenti
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
-from dynamo_ray.wire.tick_alignment import phase_of, until_next_tick
+from dynamo_ray.wire.tick_alignment import TickSchedule, phase_of
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT, remember
 
 CONNECT_POLL_S = 0.005
 # Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two
 # requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
-# Ticks come a little early, or they could always miss a stall with a round period, such as that of
-# a CPU limit.
-DRIFT = 0.97
 
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -101,7 +98,7 @@ class Member:
         self.time = TimeDriver(me, times, self.peers)
         self._followed: object = None  # the membership records from which `peers` was made
         self.listener: Listener | None = None
-        self._phase_s = 0.0
+        self._schedule = TickSchedule()
         self.longest_stall_s = 0.0
         self._stalls = Stalls()
         self.started_at = runtime.wall_s()
@@ -268,7 +265,7 @@ class Member:
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
         self._answered = set()
-        self._phase_s = phase_of(record.name, record.role == NODE_ROLE) * self.settings.times.tick_s
+        self._schedule.phase = phase_of(record.name, record.role == NODE_ROLE)
         self._set_record(record)
         self._follow_view(ring_changed=True)
         self._spread()
@@ -482,7 +479,7 @@ class Member:
             except Exception as error:
                 stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            wait_s = until_next_tick(tick_s * DRIFT, self._phase_s)
+            wait_s = self._schedule.wait_s(tick_s)
             due = runtime.monotonic() + wait_s
             await asyncio.sleep(wait_s)
             self._stalls.on_tick(runtime.monotonic(), due)

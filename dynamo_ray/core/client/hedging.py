@@ -15,6 +15,7 @@ from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 
 BURST = 64
+MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 
 C = TypeVar("C")  # what identifies a coordinator
@@ -31,6 +32,7 @@ class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._answers = Lateness[C]()
         self._quickest_s: dict[C, float] = {}
+        self._count = 0
         self._budget = HedgeBudget(BURST)
 
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
@@ -45,7 +47,8 @@ class Hedging(Generic[C]):
         """Return how long to wait for the answer to that ping."""
         # A ping shares the answers' delays under load, but not their wait for nodes and disks.
         distance_s = self._answers.distance_s(coordinator)
-        nodes_s = max(0.0, self._quickest_s.get(coordinator, 0.0) - distance_s)
+        quickest_s = self._quickest_s.get(coordinator, 0.0) if self._count >= MIN_ANSWERS else 0.0
+        nodes_s = max(0.0, quickest_s - distance_s)
         return SHARE * (distance_s + max(MIN_LATE_S, self._answers.usual_s - FACTOR * nodes_s))
 
     def slow(self, now: float) -> frozenset[C]:
@@ -64,6 +67,7 @@ class Hedging(Generic[C]):
 
     def _record(self, coordinator: C, took_s: float, now: float, size: int) -> None:
         self._answers.on_answer(coordinator, took_s, now, size)
+        self._count += 1
         self._quickest_s[coordinator] = min(took_s, self._quickest_s.get(coordinator, took_s))
 
     def on_ping(self, coordinator: C, took_s: float, now: float) -> None:

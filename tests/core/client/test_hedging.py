@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.client.hedging import BURST, Hedging
+from dynamo_ray.core.client.hedging import BURST, MIN_ANSWERS, Hedging
 from dynamo_ray.core.lateness import MAX_SLOW_S, MIN_LATE_S
 
 
@@ -10,7 +10,8 @@ def client_at(answer_s=0.001, **distances_s):
     hedging = Hedging()
     for name, distance_s in distances_s.items():
         hedging.on_ping(name, distance_s, 0.0)
-        hedging.on_answers(name, 1, distance_s + answer_s, 0.0)
+        for _ in range(MIN_ANSWERS):
+            hedging.on_answers(name, 1, distance_s + answer_s, 0.0)
     return hedging
 
 
@@ -41,4 +42,10 @@ def test_load_delays_the_hedge_before_any_ping_has_been_late():
     hedging = client_at(a=0.0, b=0.0)
     for name in "ab":
         hedging.on_answers(name, 1, 0.04, 0.5)
+    assert hedging.hedge_after_s("a") > 0.05
+
+
+def test_first_slow_answers_are_not_taken_for_distant_nodes():
+    hedging = Hedging()
+    hedging.on_answers("a", 1, 0.04, 0.0)
     assert hedging.hedge_after_s("a") > 0.05
