@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import pytest
 
 from dynamo_ray.admin.repair import repair
 from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.healing import missed
 from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
@@ -281,3 +283,26 @@ def test_cutoffs_are_cleared_soon_after_an_owner_was_full_for_long():
         assert nodes[0].node.exact.acceptor.cutoffs
         nodes[2].fill(False)
         assert run.cluster.run(8, lambda: not any(x.node.exact.acceptor.cutoffs for x in nodes))
+
+
+def test_proposer_that_gave_up_before_its_own_vote_gets_what_the_others_accepted(monkeypatch):
+    with started(partitions=1, coordinators=1, inline_serving=False) as (run, *_):
+        proposer, *others = map(run.cluster.node, run.cluster.owners(b"new"))
+        network, usual = run.cluster.network, BulkProposer._may_vote_first
+
+        def delay_votes(self, accept):
+            for other in others:
+                network.cut(other.name, proposer.name)
+            run.world.after(0, None, run.cluster.coordinators[0].process.pause)  # it would hedge
+            run.world.after(0.35, None, network.heal_all)
+            return usual(self, accept)
+
+        async def write(exact):
+            with suppress(DynamoError):
+                await exact.put(b"new", b"value", timeout_s=0.1)
+
+        monkeypatch.setattr(BulkProposer, "_may_vote_first", delay_votes)
+        play(run, write)
+        run.world.run(3)
+        [(_, content)] = held(proposer, [b"new"])
+        assert content and decode_content(content).value == b"value"
