@@ -32,10 +32,40 @@ def test_ci_build_meets_all_prerequisites_of_the_c_tests() -> None:
 
 
 @compiled
-def test_only_the_sanitizer_build_has_assertions_and_sanitizers() -> None:
+def test_only_the_sanitizer_build_has_costly_assertions_and_sanitizers() -> None:
     library = Path(module().__file__).read_bytes()
     has = bool(module().ASSERTIONS), b"__asan_init" in library, b"__ubsan_handle" in library
     assert has == (BUILD == "sanitize",) * 3
+
+
+# Breaks the rule that Python must not use the connections during inline serving.
+MISUSE = """
+import pathlib, sys
+from dynamo_ray.server.coordinator.fast_path import ClientFrames
+from tests.support.loopback import Loopback, run_for_real
+
+usual = ClientFrames.allowance
+ClientFrames.allowance = lambda self: (self._compiled.end(), usual(self))[1]
+
+async def scenario():
+    async with Loopback(pathlib.Path(sys.argv[1]), nodes=3, coordinators=1) as cluster:
+        client = await cluster.connect()
+        for _ in range(100):
+            await client.get(b"key")
+
+run_for_real(scenario())
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not has_poller(), reason="needs inline serving")
+def test_broken_invariant_ends_the_process_in_every_build(tmp_path) -> None:
+    command = [sys.executable, "-c", MISUSE, tmp_path]
+    ended = subprocess.run(
+        command, cwd=FOLDER.parents[1], capture_output=True, text=True, timeout=200
+    )
+    assert ended.returncode == 1
+    assert "`coord->serving.server == NULL` does not hold" in ended.stderr, ended.stderr
 
 
 def public(names) -> set[str]:

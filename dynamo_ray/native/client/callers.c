@@ -59,7 +59,7 @@ WaitEnd lead(Callers *callers, Caller *caller, struct pollfd *fds, int count, do
     struct pollfd *wake = &fds[count];
     char drained[64];
     int ready;
-    assert(callers->leader == NULL);
+    CHECK(callers->leader == NULL);
     *wake = (struct pollfd){callers->wake[0], POLLIN, 0};
     callers->leader = caller;
     Py_BEGIN_ALLOW_THREADS

@@ -21,7 +21,7 @@ enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path'
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
-    assert(sender->waiting < MAX_CALLERS);
+    CHECK(sender->waiting < MAX_CALLERS);
     sender->requests[sender->waiting++] = (SentRequest){operation->kind,
                                                         operation->call,
                                                         Py_NewRef(waiter),

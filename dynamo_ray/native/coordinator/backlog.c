@@ -15,7 +15,7 @@ void backlog_append(Backlog *backlog, Waiting *one) {
 }
 
 Waiting *backlog_pop(Backlog *backlog) {
-    assert(backlog->count > 0);
+    CHECK(backlog->count > 0);
     Waiting *one = backlog->first;
     backlog->first = one->next;
     backlog->count--;

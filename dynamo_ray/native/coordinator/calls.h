@@ -30,7 +30,7 @@ static inline Call *find_call(const CallTable *calls, uint64_t id) {
 }
 
 static inline void insert_call(CallTable *calls, Call call) {
-    assert(call.id != 0 && 2 * calls->count < calls->cap); /* probing ends at a free cell */
+    CHECK(call.id != 0 && 2 * calls->count < calls->cap); /* probing ends at a free cell */
     size_t i = home_cell(calls, call.id);
     while (calls->ptr[i].id) i = (i + 1) & (calls->cap - 1);
     calls->ptr[i] = call;

@@ -48,7 +48,7 @@ static int acquire(InlineConnection *conn) {
 static bool read_allowance(InlineConnection *conn) {
     Allowance *to = &conn->allowance;
     if (to->is_known) return true;
-    assert(!conn->server->has_callers);
+    CHECK(!conn->server->has_callers);
     PyObject *result = PyObject_CallMethod(conn->handler, "allowance", NULL);
     to->is_known =
         result != NULL && PyArg_Parse(result, "(LLLLLLLL)", &to->weight, &to->requests,
@@ -66,7 +66,7 @@ static void count_unreported(Coordinator *coord, Pending *req, int sign) {
     int64_t small_keys = req->weight == 0 ? sign * (int64_t)req->count : 0;
     coord->small_keys += small_keys;
     req->client->small_keys += small_keys;
-    assert(coord->unreported >= 0 && req->client->small_keys >= 0);
+    CHECK(coord->unreported >= 0 && req->client->small_keys >= 0);
 }
 
 /* Return whether the limits leave no room for a small request with this many keys. */
@@ -148,7 +148,7 @@ static bool start_waiting(Coordinator *coord) {
 
 bool report_request(Coordinator *coord, Pending *req) {
     if (req->handle != NULL) return true;
-    assert(!req->client->server->has_callers);
+    CHECK(!req->client->server->has_callers);
     req->handle = PyObject_CallMethod(
         req->client->handler, "report", "KiKddKO", (unsigned long long)req->call, (int)req->kind,
         (unsigned long long)req->weight, req->deadline, req->start_time,
@@ -276,13 +276,13 @@ static bool release(PyObject *path) {
     CoordinatorServing serving = coord->serving;
     PyObject *result = NULL;
     coord->serving = (CoordinatorServing){0};
-    assert(serving.answered == NULL); /* `flush` has run */
+    CHECK(serving.answered == NULL); /* `flush` has run */
     bool all = serving.must_report_all;
     bool has_weighted = coord->unreported_weight || coord->unreported_exact_weight;
     if (!(all ? coord->unreported : serving.must_report_weighted && has_weighted) ||
         (report_unanswered(coord, &coord->open, all) &&
          report_unanswered(coord, &coord->fallback, all))) {
-        assert(!all || coord->unreported == 0);
+        CHECK(!all || coord->unreported == 0);
         result =
             PyObject_CallMethod(serving.handler, "take_back", "NNNN",
                                 totals_tuple(&serving.totals[0]), totals_tuple(&serving.totals[1]),

@@ -14,13 +14,13 @@ bool open_peer(Coordinator *coord, Peer *peer) {
         peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
         return peer->is_open;
     }
-    assert(!is_for_callers(coord));
+    CHECK(!is_for_callers(coord));
     peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms);
     return peer->is_open;
 }
 
 bool flush_peers(Coordinator *coord) {
-    assert(coord->serving.server == NULL); /* Python must not use a borrowed connection */
+    CHECK(coord->serving.server == NULL); /* Python must not use a borrowed connection */
     bool ok = true;
     for (size_t i = 0; i < coord->peer_count; i++) {
         Peer *peer = &coord->peers[i];

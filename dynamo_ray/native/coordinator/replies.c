@@ -37,7 +37,7 @@ static bool complete(Coordinator *coord, Group *group) {
     if (needs_repair_now(coord, group)) return false;
     if (--req->incomplete) return true;
     if (req->has_stale_copies && !delay_repairs(coord, req)) return false;
-    assert(req->is_answered);
+    CHECK(req->is_answered);
     list_remove(&coord->open, req);
     free_pending(coord, req);
     return true;

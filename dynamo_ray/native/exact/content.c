@@ -98,7 +98,7 @@ static void prune(Written *written) {
         times[count] = read_u64(open[count]);
         if (times[count] >= settled_ms(content->done, open[count])) count++;
     }
-    assert(count > 0); /* a client's last write is never settled */
+    CHECK(count > 0); /* a client's last write is never settled */
     qsort(times, count, sizeof *times, compare_times);
     uint64_t agreed_ms = times[(count - 1) / 2];
     uint64_t oldest_ms = agreed_ms - Py_MIN(agreed_ms, ID_RETENTION_MS);

@@ -182,7 +182,7 @@ static bool hash_x4(uint8_t out[HASH_LANES][16], const MacKey *mac, const Messag
 
 void blake2b_16_each(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages,
                      size_t count) {
-    assert(count <= HASH_LANES);
+    CHECK(count <= HASH_LANES);
 #if defined(__x86_64__)
     if (count == HASH_LANES && hash_x4(out, mac, messages)) return;
 #endif

@@ -28,7 +28,7 @@ typedef struct {
 } SyncThread;
 
 static void wait_for(sem_t *semaphore) {
-    while (sem_wait(semaphore) != 0) assert(errno == EINTR);
+    while (sem_wait(semaphore) != 0) CHECK(errno == EINTR);
 }
 
 static void *run(void *argument) {

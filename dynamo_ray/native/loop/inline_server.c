@@ -41,7 +41,7 @@ static bool read_clocks(InlineServer *server) {
 
 int borrow_conn(InlineConnection *conn) {
     if (conn->sock.is_active) return 1;
-    assert(!conn->server->has_callers); /* a caller thread calls no Python */
+    CHECK(!conn->server->has_callers); /* a caller thread calls no Python */
     PyObject *terms = PyObject_CallMethod(conn->connection, "lend", NULL);
     if (terms == NULL) return -1;
     int rc = terms == Py_None ? 0 : borrow_socket(&conn->sock, terms) ? 1 : -1;
@@ -56,14 +56,14 @@ int acquire_path(InlineConnection *conn) {
     InlineServer *server = conn->server;
     for (Py_ssize_t i = 0; i < server->held_count; i++)
         if (server->held[i].path == conn->path) return 1;
-    assert(!server->has_callers);
+    CHECK(!server->has_callers);
     int rc = server->held_count < MAX_HELD_PATHS ? conn->ops->acquire(conn) : 0;
     if (rc == 1) server->held[server->held_count++] = (HeldPath){Py_NewRef(conn->path), conn->ops};
     return rc;
 }
 
 bool conn_send(InlineConnection *conn, Slice bytes) {
-    assert(conn->sock.is_active);
+    CHECK(conn->sock.is_active);
     if (conn->is_local) return append_bytes(&conn->input, bytes) || PyErr_NoMemory() != NULL;
     if (conn->server->has_callers) mute_conn(conn, true);
     bool ok = send_on_socket(&conn->sock, bytes);
@@ -84,7 +84,7 @@ static void keep_error(FirstError *first) {
 
 static bool pass_to_python(InlineConnection *conn, Slice input) {
     if (input.size == 0 || conn->is_closed) return true;
-    assert(conn->server->held_count == 0 && !conn->sock.is_active); /* all has been returned */
+    CHECK(conn->server->held_count == 0 && !conn->sock.is_active); /* all has been returned */
     PyObject *result = PyObject_CallMethod(conn->connection, "data_received", "y#", input.ptr,
                                            (Py_ssize_t)input.size);
     return succeeded(result);

@@ -55,7 +55,7 @@ static int begin_frame_input(InlineConnection *conn, Slice start) {
     if (!is_wanted(conn, start) || frame_size(start.ptr) > MAX_FRAME_BYTES) return 0;
     int rc = read_u32(start.ptr) == FRAME_PREFIX ? borrow_conn(conn) : 0;
     if (rc != 1) return rc;
-    assert(conn->input.size == 0);
+    CHECK(conn->input.size == 0);
     /* With TLS, a read needs more room than the plaintext that it returns. */
     if (reserve_or_raise(&conn->input, frame_size(start.ptr) + 3 * RECORD_BYTES) == NULL) return -1;
     return append_bytes(&conn->input, start);

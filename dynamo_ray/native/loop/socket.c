@@ -81,7 +81,7 @@ static bool send_encrypted(BorrowedSocket *sock, Slice plain) {
 }
 
 bool send_on_socket(BorrowedSocket *sock, Slice bytes) {
-    assert(sock->is_active);
+    CHECK(sock->is_active);
     if (sock->cipher != NULL) return send_encrypted(sock, bytes);
     Py_ssize_t sent = sock->unsent.size ? 0 : send_some(sock, bytes);
     if (sent < 0) return false;

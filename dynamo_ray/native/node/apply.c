@@ -113,7 +113,7 @@ static bool store_state(Node *node, const Row *row, Block **entry, Slice state, 
     append_bytes(&changes->records, record);
     if (logs_delta) logged[0] = DELTA_RECORD;
     changes->growth += (int64_t)table->content - (int64_t)content;
-    assert(changes->count < changes->cap && (object != NULL || !logs_delta));
+    CHECK(changes->count < changes->cap && (object != NULL || !logs_delta));
     changes->rows[changes->count++] = (Change){.table = (Table *)Py_NewRef((PyObject *)table),
                                                .before = before,
                                                .after = logs_delta ? Py_NewRef(object) : NULL,

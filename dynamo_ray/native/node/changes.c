@@ -5,7 +5,7 @@
 Changes *new_changes(void) { return (Changes *)PyType_GenericAlloc(&ChangesType, 0); }
 
 void drop_last_change(Changes *changes) {
-    assert(changes->count > 0);
+    CHECK(changes->count > 0);
     size_t row = --changes->count;
     Change *change = &changes->rows[row];
     if (change->before != NULL) free_block(change->before);
@@ -35,8 +35,8 @@ bool reserve_keys(Changes *to, const Changes *from) {
 
 void copy_keys(Changes *to, const Changes *from) {
     /* The changes are in the log by now, so nothing may need memory. */
-    assert(to->cap - to->count >= from->count && to->keys.cap - to->keys.size >= from->keys.size);
-    assert(to->hinted.cap - to->hinted.size >= from->hinted.size);
+    CHECK(to->cap - to->count >= from->count && to->keys.cap - to->keys.size >= from->keys.size);
+    CHECK(to->hinted.cap - to->hinted.size >= from->hinted.size);
     for (size_t i = 0; i < hinted_count(from); i++) {
         HintedCopy copy = *hinted_at(from, i);
         copy.row += to->count;

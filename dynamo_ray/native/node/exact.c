@@ -25,7 +25,7 @@ static bool decode_register(const Block *block, StateView *view, Register *reg) 
     if (!rest.ptr[0]) return true; /* a tombstone */
     size_t value_at = CONTENT_HEAD + (size_t)read_u16(rest.ptr + COUNT_AT) * CONTENT_ENTRY;
     if (rest.size < value_at) return false;
-    assert(!is_packed || rest.size == value_at);
+    CHECK(!is_packed || rest.size == value_at);
     Slice value = is_packed ? (Slice){view->rest, view->rest_size}
                             : (Slice){rest.ptr + value_at, rest.size - value_at};
     reg->since = (Slice){rest.ptr + SINCE_AT, SINCE_SIZE};

@@ -54,7 +54,7 @@ static int borrow_log(NodeServing *serving) {
 /* Return 1 if the whole frame was written, 0 if not, and -1 on error. */
 static int write_frame(BorrowedLog *log, PyObject *frame) {
     ssize_t size = PyBytes_GET_SIZE(frame), written;
-    assert(!log->is_torn); /* recovery would stop before this frame */
+    CHECK(!log->is_torn); /* recovery would stop before this frame */
     if (log->fd < 0) {
         PyObject *result = PyObject_CallOneArg(log->file, frame);
         Py_XDECREF(result);
@@ -101,7 +101,7 @@ static bool is_log_due(const NodeServing *serving) {
 
 /* Send the batch's replies in the order of `Node.on_logged`: those of reads come first. */
 static bool send_replies(Node *node, InlineConnection *conn) {
-    assert(change_count(node) ? node->is_logged : node->serving.may_reply); /* rule persist-first */
+    CHECK(change_count(node) ? node->is_logged : node->serving.may_reply); /* rule persist-first */
     const Buffer *replies = node->reads.size ? &node->reads : &node->writes;
     Slice writes = {node->writes.ptr, node->writes.size};
     if (node->reads.size && !append_bytes(&node->reads, writes)) return PyErr_NoMemory() != NULL;
@@ -190,8 +190,8 @@ static bool release(PyObject *path) {
                   PyObject_CallMethod(serving.handler, "take_back", "dOd", serving.longest_s,
                                       serving.deferred != NULL ? serving.deferred : Py_None,
                                       serving.deferred_at));
-    else undo_batch(node);                     /* the maps must not keep unlogged changes */
-    assert(result == NULL || !node->in_batch); /* the state machine has learnt of every change */
+    else undo_batch(node);                    /* the maps must not keep unlogged changes */
+    CHECK(result == NULL || !node->in_batch); /* the state machine has learnt of every change */
     clear_node_serving(&serving);
     Py_XDECREF(result);
     return return_owner(&node->bulk);

@@ -52,7 +52,8 @@ int handle_request(Node *node, const uint8_t *payload, size_t size) {
     size_t changes = change_count(node);
     uint64_t key_epoch = *last_key_epoch(node);
     int rc = 0;
-    assert(PyGILState_Check() && node->in_batch);
+    CHECK(node->in_batch);
+    assert(PyGILState_Check());
 #ifndef NDEBUG
     size_t before = footprint(node);
 #endif
@@ -126,7 +127,7 @@ static void clear_batch(Node *node) {
 }
 
 void undo_batch(Node *node) {
-    assert(!node->is_logged);
+    CHECK(!node->is_logged);
     undo(node, 0);
     clear_batch(node);
 }

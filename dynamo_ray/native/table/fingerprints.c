@@ -102,7 +102,7 @@ static bool refresh(Table *table, Py_ssize_t keys, Py_ssize_t bytes) {
             bytes -= (Py_ssize_t)block_data_size(table->blocks[idx]);
             places[count++] = idx;
         }
-        assert(count > 0);
+        CHECK(count > 0);
         hash_places(table, places, count, &input);
         keys = input.failed ? 0 : keys - HASH_LANES;
     }

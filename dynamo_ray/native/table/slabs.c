@@ -122,7 +122,7 @@ static Slab *new_slab(size_t size) {
 }
 
 void *slab_alloc(size_t size) {
-    assert(size > 0);
+    CHECK(size > 0);
     if (size > MAX_SLAB_ITEM || !is_enabled) return PyMem_Malloc(size);
     Slab *slab = with_room[class_of(size)];
     if (slab == NULL && (slab = new_slab(size)) == NULL) return PyMem_Malloc(size);
@@ -142,7 +142,7 @@ void slab_free(void *item) {
         PyMem_Free(item);
         return;
     }
-    assert(slab->count > 0);
+    CHECK(slab->count > 0);
     memcpy(item, &slab->freed, sizeof item);
     ASAN_POISON_MEMORY_REGION(item, slab->item_size);
     slab->freed = item;

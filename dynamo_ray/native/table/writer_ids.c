@@ -55,7 +55,7 @@ uint16_t intern_prefix(const uint8_t *prefix) {
 }
 
 static Prefix *interned(uint16_t number) {
-    assert(number != NO_PREFIX && number < used && prefixes[number].refcount > 0);
+    CHECK(number != NO_PREFIX && number < used && prefixes[number].refcount > 0);
     return &prefixes[number];
 }
 

@@ -198,7 +198,7 @@ int merge_states(Merge *merge, const State *held, const State *other) {
 }
 
 void write_merged(uint8_t *out, const Merge *merge) {
-    assert(merge->result == IS_NEW);
+    CHECK(merge->result == IS_NEW);
     memcpy(out, merge->clock.head, merge->clock.size);
     write_u32(out + VERSIONS_AT, (uint32_t)merge->kept_count);
     uint8_t *pos = out + merge->clock.size;
