@@ -33,3 +33,9 @@ def test_every_combination_of_markers_runs_either_in_ci_or_on_schedule() -> None
         # pytest's marker expressions are valid Python.
         runs = [any(eval(one, {}, marks) for one in place) for place in (always, scheduled)]
         assert sum(runs) == 1, marks
+
+
+def test_wheels_are_built_for_each_supported_python() -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows/wheels.yml").read_text())
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    assert workflow["jobs"]["wheel"]["strategy"]["matrix"]["python"] == supported
