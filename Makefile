@@ -1,5 +1,5 @@
-# `make demo` and `make test` need only Python 3.11 or newer. They install all packages in .venv,
-# at the versions in constraints.txt. Set PYTHON=... to choose the interpreter.
+# `make demo` and `make test` need only Python 3.11 or newer. They install what they need in .venv,
+# at the versions in constraints.txt, with uv if it is present. PYTHON=... chooses the interpreter.
 
 export RAY_USAGE_STATS_ENABLED := 0
 export PYTHON
@@ -26,25 +26,26 @@ python ?= python3.13
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linters and most tests, some on Ray (under 5 minutes)'
-	@echo 'make test-all      run the remaining tests, except the slow ones (20 minutes)'
-	@echo 'make fault-test    run only the drills and upgrades of make test-all (5 minutes)'
-	@echo 'make slow-test     run the slow tests whose markers match only="$(only)" (over an hour)'
-	@echo 'make check         run the linters and the quick tests of the core (2 minutes)'
+	@echo 'make test          run the linters and most tests, some on Ray'
+	@echo 'make test-all      run the remaining tests, except the slow ones'
+	@echo 'make fault-test    run only the drills and upgrades of make test-all'
+	@echo 'make slow-test     run the slow tests whose markers match only="$(only)"'
+	@echo 'make check         run the linters and the quick tests of the core'
 	@echo 'make format        format the Python and C code'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
 	@echo 'make sanitize      run the tests of the C code with assertions, ASan and UBSan'
-	@echo 'make bench         compare performance with other stores (about 12 minutes)'
-	@echo 'make chaos         inject faults into the store and into Ray under load (10 minutes)'
+	@echo 'make bench         compare performance with other stores'
+	@echo 'make chaos         inject faults into the store and into Ray under load'
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
-	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters (overnight)'
+	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters'
 	@echo 'make docs          generate docs/reference/api.md from the docstrings'
 	@echo 'make wheel         build a manylinux wheel and a source archive in build/packages'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
-demo: setup
+demo:
+	@.ci/setup runtime
 	@.venv/bin/dynamo-ray demo
 
 test: lint
@@ -110,7 +111,8 @@ soak: setup
 
 # Public indexes refuse the tag `linux` of a compiled wheel. auditwheel finds the oldest glibc that
 # the wheel works with, and tags it so.
-wheel: setup
+wheel:
+	@.ci/setup runtime
 	@rm -rf build/packages build/untagged
 	@$(run) venv build/tools && build/tools/bin/pip install --quiet auditwheel build patchelf twine
 	@DYNAMO_RAY_NATIVE=1 build/tools/bin/python -m build --outdir build/untagged
