@@ -95,7 +95,7 @@ def _add_commands(application: typer.Typer) -> None:
     add_group(MEMBERS, "coordinator", about, coordinator.scale)
     group(add_group(PARTITIONS, "ring", "", ring.plan, ring.commit, ring.transfers), ring.ring)
     add(PARTITIONS, where.where, verify.verify)
-    about = "Compare replicas and repair their differences."
+    about = "Compare the owners' copies and repair their differences."
     add_group(PARTITIONS, "repair", about, repair.run, repair.status, repair.accept_loss)
     about = "Inspect, verify or repair the data directories of stopped nodes."
     add_group(

@@ -106,7 +106,7 @@ class Change:
 
 
 W = option(
-    "Number of replicas that must acknowledge the write. Defaults to the cluster's W.",
+    "Number of nodes that must acknowledge the write. Defaults to the cluster's W.",
     "-w",
     "--write",
     metavar="W",
@@ -114,9 +114,7 @@ W = option(
     rich_help_panel=QUORUM,
 )
 TTL = option("The value expires after this time.", metavar="SECONDS", min=0.001, max=TTL_MAX_S)
-EXACT = flag(
-    "Use exact (linearizable) keys, which have their own namespace.", rich_help_panel=EXACT_KEYS
-)
+EXACT = flag("Use exact keys: linearizable, in their own namespace.", rich_help_panel=EXACT_KEYS)
 IF_ABSENT = flag("Write only if the key has no value.", rich_help_panel=EXACT_KEYS)
 IF_VERSION = option(
     "Change the key only if its version is N, as printed by `get --exact --json`.",

@@ -27,11 +27,13 @@ def version(as_json: bool = JSON) -> None:
     if has_poller():
         found["loop"] = "native"
     else:
-        found["loop"] = f"uvloop: the native loop needs {'the C library' if why else 'Linux'}"
+        found["loop"] = f"uvloop: the native loop needs {'the C extension' if why else 'Linux'}"
     if has_native_cipher():
         found["tls"] = "native"
     else:
-        needs = "the C library" if why else "a tested Python that loads OpenSSL as a shared library"
+        needs = (
+            "the C extension" if why else "a tested Python that loads OpenSSL as a shared library"
+        )
         found["tls"] = f"Python: native TLS needs {needs}"
     found["lane"] = "Python" if why else "native"
     if as_json:

@@ -209,6 +209,28 @@ def test_commands_shown_in_docs_exist_with_their_options() -> None:
         assert given <= known, f"{page}: dynamo-ray {line}"
 
 
+# ---- terms
+
+SYNONYMS = {
+    "stand-in": r"fallback (node|replica)",
+    "exact key": r"linearizable\)? key",
+    "ordinary key": r"eventually consistent\)? key",
+    "live page": r"(live|web) dashboard|monitoring page",
+    "C extension": r"\bC library",
+}
+
+
+@pytest.mark.parametrize("term", SYNONYMS)
+def test_manual_and_help_use_one_term_for_one_thing(term: str) -> None:
+    texts = {page: text for page, text in PAGES.items() if page.startswith(("docs/", "README"))}
+    for path, command in COMMANDS.items():
+        helps = (getattr(one, "help", None) or "" for one in (command, *command.params))
+        texts[" ".join(("dynamo-ray", *path))] = " ".join(helps)
+    synonym = re.compile(SYNONYMS[term], re.IGNORECASE)
+    places = [place for place, text in texts.items() if synonym.search(" ".join(text.split()))]
+    assert not places, f"say {term!r}"
+
+
 # ---- links and tests
 
 

@@ -96,8 +96,8 @@ async def dump(
     with either its old or its new value. A key with several concurrent values gets one row per
     value. A shared set, dict or flag gets one row.
 
-    By default, only ordinary (eventually consistent) keys are dumped. With --exact, only exact
-    (linearizable) keys are dumped, with their version numbers. Both keep their expiry times.
+    By default, only ordinary keys are dumped. With --exact, only exact keys are dumped, with
+    their version numbers. Both keep their expiry times.
     """
     if "://" in file:
         raise UsageError(

@@ -30,8 +30,8 @@ class StartOptions:
     n: int | None = option(
         "Number of copies of each key.", min=1, show_default="3, or --nodes if smaller"
     )
-    r: int | None = option("Number of replicas in a read quorum.", min=1, show_default="2")
-    w: int | None = option("Number of replicas in a write quorum.", min=1, show_default="2")
+    r: int | None = option("Number of owners in a read quorum.", min=1, show_default="2")
+    w: int | None = option("Number of copies in a write quorum.", min=1, show_default="2")
     coordinators: int | None = option(
         "Number of coordinators.",
         min=1,
@@ -43,7 +43,7 @@ class StartOptions:
         show_default="written",
     )
     zones: str = option(
-        "Zones to assign to the nodes, round-robin. Replicas are spread across zones.",
+        "Zones to assign to the nodes, round-robin. Copies are spread across zones.",
         default="",
         metavar="A,B,C",
     )

@@ -24,7 +24,7 @@ def run(
     """Simulate a cluster under faults, and check the history of its operations for consistency.
 
     Exits with code 1 on failure. The default --workload, `mixed`, runs several kinds of client.
-    The others each test one feature: `exact` (linearizable keys), `shared` (CRDTs), `waits`
+    The others each test one feature: `exact` (exact keys), `shared` (shared values), `waits`
     (waiting for a key to change), `first_seen` (deduplication) and `following` (adding and
     replacing nodes as machines come and go).
     """

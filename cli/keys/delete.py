@@ -61,7 +61,7 @@ async def delete(
     With --exact --if-version N, delete the key only if its version is N. With --prefix TEXT, count
     the keys that begin with TEXT, ask for confirmation, and delete them all.
 
-    If KEY holds a shared set, dict or flag (a CRDT), fails with exit code 8 unless you add --force.
+    If KEY holds a shared set, dict or flag, fails with exit code 8 unless you add --force.
     --prefix deletes such keys without this check.
     """
     options: dict[str, Any]

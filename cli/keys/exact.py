@@ -86,7 +86,7 @@ async def add(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Increase the counter in the exact (linearizable) key KEY by N, and print the sum.
+    """Increase the counter in the exact key KEY by N, and print the sum.
 
     A missing key counts as 0. The addition is applied only once, even if the request is retried.
     """
@@ -111,7 +111,7 @@ async def renew(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Give the exact (linearizable) key KEY a new lifetime, and print its new version.
+    """Give the exact key KEY a new lifetime, and print its new version.
 
     Exits with code 10 if the key has no value, or if its version does not match --if-version.
     """
@@ -142,7 +142,7 @@ async def wait(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Wait until the exact (linearizable) key KEY changes, and print its new version.
+    """Wait until the exact key KEY changes, and print its new version.
 
     The version is 0 if the key was deleted or has expired. If the key does not change within
     --timeout, the exit code is 10.

@@ -32,7 +32,7 @@ class GetOptions:
         "Print all keys that begin with TEXT, with their values.", metavar="TEXT", empty=True
     )
     r: int | None = option(
-        "Number of replicas that must answer the read. Defaults to the cluster's R.",
+        "Number of owners that must answer the read. Defaults to the cluster's R.",
         "-r",
         "--read",
         metavar="R",

@@ -48,7 +48,7 @@ async def lock(
 ) -> None:
     """Run a command under a lock, as in `dynamo-ray lock nightly -- ./report`.
 
-    The lock is the exact (linearizable) key KEY. It is held until COMMAND and all processes that it
+    The lock is the exact key KEY. It is held until COMMAND and all processes that it
     started have ended.
 
     The exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the

@@ -67,10 +67,10 @@ async def put(
 ) -> None:
     """Set KEY to VALUE, to the contents of a file (-f FILE), or to standard input (-).
 
-    Without --context, the new value replaces all current values. A linearizable write (--exact)
+    Without --context, the new value replaces all current values. An exact write (--exact)
     can be conditional. If the condition fails, nothing changes and the exit code is 10.
 
-    Overwriting a shared set, dict or flag (a CRDT) fails with exit code 8, unless you add --force.
+    Overwriting a shared set, dict or flag fails with exit code 8, unless you add --force.
     """
     if (value is None) == (file is None):
         raise UsageError("specify exactly one of VALUE, - (standard input) or -f FILE")

@@ -20,9 +20,9 @@ NO_MAJORITY = "the key cannot be read or written until more owners recover"
 
 
 async def where(target: Target, key: str = KEY, exact: bool = EXACT, as_json: bool = JSON) -> None:
-    """Show where KEY is stored: its partition, owners (replicas) and stand-ins (fallback nodes).
+    """Show where KEY is stored: its partition, owners and stand-ins.
 
-    With --exact, shows which version of the linearizable key each owner has accepted, and exits
+    With --exact, shows which version of the exact key each owner has accepted, and exits
     with code 9 if any owner is unreachable or is still recovering its data.
     """
     async with connected(target) as connection:

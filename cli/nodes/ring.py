@@ -42,7 +42,7 @@ async def ring(
     every: bool = flag("Also show the owners of each partition.", "--all"),
     as_json: bool = JSON,
 ) -> None:
-    """Show how many partition replicas each node owns."""
+    """Show how many partition copies each node owns."""
     async with connected(target) as connection:
         config = connection.client.session.config
         placed = connection.client.session.placement().ring
@@ -174,7 +174,7 @@ async def transfers(
     watch: bool = flag("Show the progress until all transfers are done."),
     as_json: bool = JSON,
 ) -> None:
-    """Show which partition replicas are moving between nodes. Exits with code 9 if any are."""
+    """Show which partition copies are moving between nodes. Exits with code 9 if any are."""
     bar = TransferBar("moving", 1.0)
     while True:
         async with connected(target, members_only=True) as connection:

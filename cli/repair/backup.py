@@ -59,8 +59,8 @@ async def create(
 
     The backup contains every write that W nodes acknowledged before the backup began. If W or more
     nodes do not respond, all copies of a write could be on those nodes, so the command fails with
-    exit code 4. It also fails if some exact (linearizable) keys cannot be read from a majority of
-    their replicas.
+    exit code 4. It also fails if some exact keys cannot be read from a majority of
+    their owners.
     """
     from dynamo_ray.admin.backup import backup_in
     from dynamo_ray.admin.backup import create as write_backup
@@ -207,7 +207,7 @@ def _report(name: str, backup: Backup, done: RestoreResult) -> None:
         raise CommandError(
             Exit.DEGRADED,
             f"{', '.join(done.behind)} did not accept all restored copies from backup "
-            f"{backup.name}, so some keys have too few replicas; wait for automatic repair, or "
+            f"{backup.name}, so some keys have too few copies; wait for automatic repair, or "
             "run the restore again",
         )
 

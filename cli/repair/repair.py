@@ -23,9 +23,9 @@ PARTITION = option(
 
 
 async def run(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
-    """Run anti-entropy repair on all replicas now, and wait until it has finished.
+    """Run anti-entropy repair on all nodes now, and wait until it has finished.
 
-    Exits with code 9 if some replicas could not be compared.
+    Exits with code 9 if some copies could not be compared.
     """
     from dynamo_ray.admin.repair import repair
 
@@ -68,7 +68,7 @@ def _show_repaired(done: RepairResult) -> None:
 async def accept_loss(
     target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
 ) -> None:
-    """Make exact (linearizable) keys available again after most of their replicas lost their data.
+    """Make exact keys available again after most of their owners lost their data.
 
     Requests for such keys fail until you run this command. Afterwards, each key has the latest
     value that any of its owners still holds, so acknowledged writes may be lost. All nodes must be
@@ -106,7 +106,7 @@ async def accept_loss(
 
 
 async def status(target: Target, as_json: bool = JSON) -> None:
-    """Show the progress of replica repair (anti-entropy) on each node."""
+    """Show the progress of anti-entropy on each node."""
     async with connected(target, members_only=True) as connection:
         status = await connection.status()
     if as_json:

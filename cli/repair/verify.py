@@ -19,10 +19,10 @@ EXAMPLES_SHOWN = 3
 
 
 async def verify(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
-    """Compare the replicas of all keys, and show where they differ.
+    """Compare the copies of all keys, and show where they differ.
 
-    For exact (linearizable) keys, also checks that every replica can vote in Paxos, and that a
-    majority holds the same value. Exits with code 9 if a check fails or a replica cannot be read.
+    For exact keys, also checks that every owner can vote in Paxos, and that a
+    majority holds the same value. Exits with code 9 if a check fails or an owner cannot be read.
     """
     from dynamo_ray.admin.verify import verify as compare
     from dynamo_ray.admin.votes import compare as compare_votes

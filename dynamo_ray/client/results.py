@@ -47,7 +47,7 @@ def written_of(contexts: list[bytes]) -> Iterable[Written]:
 
 
 class ExactFound(NamedTuple, Generic[V_co]):
-    """The result of a linearizable read. For a missing key, `value` is None and `version` is 0.
+    """The result of an exact read. For a missing key, `value` is None and `version` is 0.
 
     Each write gives the key a higher version number, so `version` can serve as a fencing token.
     `left_s` estimates the seconds until the value expires, and is None if it never expires.
@@ -71,7 +71,7 @@ class ExactFound(NamedTuple, Generic[V_co]):
 
 
 class ExactWritten(NamedTuple):
-    """The result of a linearizable write. The next write can pass `version` as `if_version`.
+    """The result of an exact write. The next write can pass `version` as `if_version`.
 
     After a delete, `version` is 0, which means that the key does not exist.
     """
@@ -138,7 +138,7 @@ class Found(FoundBase, Generic[V_co]):
     - `values`: all distinct concurrent values, in the same order for every reader.
     - `context`: pass it to a put to replace only the values that were read. It is valid even if the
       key does not exist.
-    - `degraded`: True if fewer than R owners answered and fallback nodes filled in. The result
+    - `degraded`: True if fewer than R owners answered and stand-ins filled in. The result
       may then be stale or incomplete.
     """
 

@@ -116,14 +116,14 @@ class Cluster(NodeChanges, ClusterAddOns):
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
         """Yield all keys in pages, each key once, including deleted keys.
 
-        `exact` selects the linearizable keys. Raises UnavailableError if too few nodes answer.
+        `exact` selects the exact keys. Raises UnavailableError if too few nodes answer.
         """
         return scan_pages(self._arguments(), exact)
 
     def backup(self, uri: str | os.PathLike[str], *, exact: bool = True) -> str:
         """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
 
-        With `exact=False`, linearizable keys are left out. Raises UnavailableError if too few nodes
+        With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
         answer, and BackupError if the folder cannot be written.
         """
         arguments = self._arguments()

@@ -350,7 +350,7 @@ class NodeChanges:
         """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
         `weight` defaults to 0, which moves all its data. The node stays a member and can still be a
-        fallback replica. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
+        stand-in. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
         partition has fewer than W live copies and `force` is false. Raises BadRequestError if too
         few nodes would keep a weight, and UnavailableError if the node cannot save its weight.
         """

@@ -1,4 +1,4 @@
-"""A checkpointer and a store for LangGraph, on linearizable keys. See docs/using/langgraph.md."""
+"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md."""
 
 try:
     import langgraph.checkpoint.base  # noqa: F401

@@ -51,7 +51,7 @@ from dynamo_ray.langgraph.turn import Turn
 
 
 class DynamoRaySaver(BaseCheckpointSaver[Any]):
-    """A LangGraph checkpointer that keeps threads in exact (linearizable) keys.
+    """A LangGraph checkpointer that keeps threads in exact keys.
 
     If two runs continue a thread at the same time, the second to write gets ThreadMovedOnError.
     Synchronous and asynchronous graphs both work with either a Client or an AsyncClient.

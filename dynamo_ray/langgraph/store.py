@@ -37,7 +37,7 @@ NO_SEMANTIC_SEARCH = (
 
 
 class DynamoRayStore(BaseStore):
-    """A LangGraph store on exact (linearizable) keys, for a Client or an AsyncClient.
+    """A LangGraph store on exact keys, for a Client or an AsyncClient.
 
     All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
     with a filter reads at most `max_scanned` items. There is no semantic search, so a `query` is

@@ -22,8 +22,8 @@ def test_version_command_says_why_native_code_is_not_in_use(dr_in_a_process: Com
     assert shown.out.endswith(b"lane        Python: DYNAMO_RAY_NATIVE=0 is set\n")
     report = dr_in_a_process("version", "--json", DYNAMO_RAY_NATIVE="0").json
     assert (report["lane"], report["no_native_lane"]) == ("Python", "DYNAMO_RAY_NATIVE=0 is set")
-    assert report["loop"] == "uvloop: the native loop needs the C library"
-    assert report["tls"] == "Python: native TLS needs the C library"
+    assert report["loop"] == "uvloop: the native loop needs the C extension"
+    assert report["tls"] == "Python: native TLS needs the C extension"
 
 
 @pytest.mark.extended

@@ -115,7 +115,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Write a linearizable key, either unconditionally or only if a condition holds.
+        """Write an exact key, either unconditionally or only if a condition holds.
 
         With `if_absent=True`, the key must not exist. With `if_version`, it must have that version
         number. If the condition fails, ConditionFailedError is raised and the key is unchanged. If
@@ -367,7 +367,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncRange[bytes]:
-        """Iterate over the linearizable keys that begin with `prefix`, in byte order.
+        """Iterate over the exact keys that begin with `prefix`, in byte order.
 
         A majority of each partition's owners must reply. Expired keys are not listed. The arguments
         have the same meaning as for `client.keys`.
@@ -422,7 +422,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
 
 
 class ExactKeys(ExactAddOns, Generic[V]):
-    """The API for exact (linearizable) keys, available as `client.exact`.
+    """The API for exact keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a
     separate namespace. An operation raises UnavailableError unless a majority of the key's owners
