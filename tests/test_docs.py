@@ -251,6 +251,11 @@ def test_contents_list_every_page() -> None:
     assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
 
 
+def test_readme_has_a_table_of_all_pages() -> None:
+    listed = set(re.findall(r"\]\((.+?)\)", README.split("## The manual")[1]))
+    assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
+
+
 def test_pages_named_in_code_and_messages_exist() -> None:
     folders = "dynamo_ray", "cli", "benchmarks", "examples", "docs"
     for file in (*ROOT.iterdir(), *(x for name in folders for x in (ROOT / name).rglob("*"))):
