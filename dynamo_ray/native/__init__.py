@@ -69,7 +69,7 @@ def found() -> tuple[Library | None, str]:
     if checksum_of(FOLDER) in (0, getattr(library, "SOURCES", None)):
         return library, ""
     why = "the C sources have changed since the library was built; run `make setup`"
-    _log.warning("The C library is not used: %s or `pip install --editable .`.", why)
+    _log.warning("The C extension is not used: %s or `pip install --editable .`.", why)
     return None, why
 
 
