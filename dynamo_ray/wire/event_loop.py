@@ -11,7 +11,6 @@ import asyncio
 import math
 import select
 import selectors
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING
 import uvloop
 
 from dynamo_ray.native import has_poller, module
-from dynamo_ray.process import green
+from dynamo_ray.process import green, runtime
 from dynamo_ray.wire.connections import Connection
 
 if TYPE_CHECKING:
@@ -169,10 +168,10 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         return self._poller.wait(timeout)
 
     def _wait_with_timers(self, timeout: float | None) -> list[tuple[int, int]]:
-        ends_at = math.inf if timeout is None else time.monotonic() + timeout
+        ends_at = math.inf if timeout is None else runtime.monotonic() + timeout
         try:
             while True:
-                timer, now = min(self.timers, key=lambda one: one.due), time.monotonic()
+                timer, now = min(self.timers, key=lambda one: one.due), runtime.monotonic()
                 if timer.due <= now:
                     if (due := timer.postponed()) is None:
                         timer.fire()

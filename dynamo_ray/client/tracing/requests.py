@@ -152,7 +152,7 @@ class _Recorder:
     def hedge_after_s(self, traced: _TracedChannel) -> float:
         return self.session.channels.hedge_after_s(traced.channel)
 
-    def on_answer(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
+    def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""
 
     def try_hedge(self, traced: _TracedChannel) -> bool:

@@ -213,7 +213,7 @@ class Channels:
         """Record `count` answers to small requests, and the highest of their latencies."""
         self._hedging.on_answers(channel, count, slowest_s, runtime.monotonic())
 
-    def on_answer(self, channel: Channel, request: Any, took_s: float) -> None:
+    def on_latency(self, channel: Channel, request: Any, took_s: float) -> None:
         self._hedging.on_answer(channel, request, took_s, runtime.monotonic())
 
     def try_hedge(self, late: Channel) -> bool:

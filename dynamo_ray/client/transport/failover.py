@@ -314,7 +314,7 @@ class Request:
         self._pool.channels.ended(channel, self._work)
         if channel is self._first:
             self._first, took_s = None, asyncio.get_running_loop().time() - self.sent_at
-            self._pool.channels.on_answer(channel, self._original, took_s)
+            self._pool.channels.on_latency(channel, self._original, took_s)
         try:
             message = from_fields(kind, fields)
         except BadMessageError as error:

@@ -7,12 +7,13 @@ that ping is late too. Times are monotonic, in seconds.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
-from dynamo_ray.core.coordination.speculation import size_of
 from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.core.messages.sizes import size_of
+from dynamo_ray.core.messages.unions import ClientRequest
 
 BURST = 64
 MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
@@ -21,7 +22,7 @@ SHARE = 0.75  # of the time after which an answer is late; two such waits come b
 C = TypeVar("C")  # what identifies a coordinator
 
 
-def small_size(request: Any) -> int:
+def small_size(request: ClientRequest) -> int:
     """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
     if type(request) not in (ClientGet, ClientPut, ClientExact) or len(request.keys) > MAX_KEYS:
         return 0
@@ -60,7 +61,7 @@ class Hedging(Generic[C]):
         self._budget.requests += count
         self._record(coordinator, slowest_s, now, 0)
 
-    def on_answer(self, coordinator: C, request: Any, took_s: float, now: float) -> None:
+    def on_answer(self, coordinator: C, request: ClientRequest, took_s: float, now: float) -> None:
         self._budget.requests += 1
         if self._answers.may_learn(coordinator, took_s, now) and (size := small_size(request)):
             self._record(coordinator, took_s, now, size)

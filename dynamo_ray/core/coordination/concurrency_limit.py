@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import math
 
-# Handling one key costs the cluster as much as handling this many bytes of a value (measured).
-KEY_COST = 1024
+from dynamo_ray.core.messages.sizes import KEY_COST as KEY_COST
+
 # The target for the work that one coordinator has queued at the nodes. They process this much in
 # under 10 ms. With a quarter of it, messages were too small to be efficient.
 TARGET_QUEUED = 256 * 1024

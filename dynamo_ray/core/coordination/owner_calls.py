@@ -25,10 +25,11 @@ from dynamo_ray.core.coordination.fallback_to_python import (
 )
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation, size_of
+from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation
 from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
+from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import (
     ClientReply,
     ClientRequest,

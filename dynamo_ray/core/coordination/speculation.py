@@ -9,9 +9,7 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.lateness import HedgeBudget, Lateness
-from dynamo_ray.core.messages.unions import ClientRequest
 
 BURST = 200
 # A timer that fires later than this share of the usual wait shows that the coordinator itself has
@@ -19,12 +17,6 @@ BURST = 200
 MAX_LAG = 0.5
 
 SilenceOf = Callable[[bytes], float]
-
-
-def size_of(request: ClientRequest) -> int:
-    """Return the size in bytes by which a request is given more time."""
-    values = getattr(request, "values", ())
-    return KEY_COST * len(request.keys) + sum(map(len, filter(None, values)))
 
 
 class _Call(NamedTuple):
