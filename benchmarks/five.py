@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 import tempfile
@@ -53,12 +52,6 @@ async def load(client: dynamo_ray.AsyncClient, keys: Sequence[str], value: bytes
     """Write the same value to all keys, in batches."""
     for at in range(0, len(keys), BATCH):
         await client.put_many(dict.fromkeys(keys[at : at + BATCH], value), timeout_s=10)
-
-
-async def until_compared(cluster: dynamo_ray.Cluster) -> None:
-    """Wait until every node has finished a full round of anti-entropy and is not repairing."""
-    while not all(is_quiet(node.repair) for node in cluster.status().nodes):
-        await asyncio.sleep(0.5)
 
 
 def is_quiet(repair: dict[str, Any]) -> bool:

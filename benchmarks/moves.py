@@ -8,8 +8,7 @@ all its slots. The result is the CPU time of all members together, minus that of
 other programs on the machine do not affect it.
 
 With --clients, clients put and get continuously, and the output shows how much the moves slow them
-down. Latency is measured in CPU time of this process, as if all members shared one core. joining.py
-measures real latencies, with one process per member.
+down. Latency is measured in CPU time of this process, as if all members shared one core.
 """
 
 from __future__ import annotations
