@@ -1,11 +1,33 @@
-"""Runs the main benchmark, which compares dynamo_ray with minimal baselines and other stores."""
+"""Lists the benchmarks, or runs one."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 
-from benchmarks import floor
-from benchmarks.store import stores
+from benchmarks import catalog, moved
+
+DEFAULT = "speed_beside_peers"
+USAGE = f"""\
+python -m benchmarks list             list the benchmarks
+python -m benchmarks NAME [OPTIONS]   run one; --help shows its options
+python -m benchmarks [OPTIONS]        run {DEFAULT}
+"""
+
+
+def main(argv: Sequence[str]) -> None:
+    match argv:
+        case ["list" | "-h" | "--help", *_]:
+            print(USAGE, catalog.listing(), sep="\n")
+        case [name, *_] if name in catalog.QUESTIONS:
+            catalog.run(*argv)
+        case [name, *_] if name in moved.COMMANDS:
+            moved.run(*argv)
+        case [name, *_] if not name.startswith("-"):
+            sys.exit(f"there is no benchmark {name}; choose one of these:\n\n{catalog.listing()}")
+        case _:
+            catalog.run(DEFAULT, *argv)
+
 
 if __name__ == "__main__":
-    floor.main(sys.argv[1:], extra=stores())
+    main(sys.argv[1:])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.five import is_quiet
+from benchmarks.harness.ray_cluster import is_quiet
 
 
 @pytest.mark.parametrize(

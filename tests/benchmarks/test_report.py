@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import report, workloads
-from benchmarks.family import family, taken_s
-from benchmarks.report import Round
+from benchmarks.harness import report, workloads
+from benchmarks.harness.processes import family, taken_s
+from benchmarks.harness.report import Round
 
 
 def a_round(milliseconds: Sequence[float], elapsed_s: float = 1.0, keys: int = 1) -> Round:

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.machines import cluster as clusters
-from benchmarks.machines.cores import new_model
-from benchmarks.machines.shape import config_of
+from benchmarks.questions.throughput_by_machines import cluster as clusters
+from benchmarks.questions.throughput_by_machines.cores import new_model
+from benchmarks.questions.throughput_by_machines.shape import config_of
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.fairness import BACKLOG_FACTOR, SMALL_KEYS

@@ -74,7 +74,9 @@ LAUNCH = (
     "head = local_ray.launch(); stack.callback(local_ray.end, head); local_ray.use(head);"
     " from dynamo_ray.actors.ray_cluster.attaching import attach_ray; attach_ray()"
 )
-BENCHMARK = "from benchmarks.floor import own_ray; stack.enter_context(own_ray())"
+BENCHMARK = (
+    "from benchmarks.questions.speed_beside_peers import own_ray; stack.enter_context(own_ray())"
+)
 STARTS = [
     pytest.param("local_ray.start_here()", id="in this process"),
     pytest.param(LAUNCH, id="in the background"),
@@ -275,7 +277,7 @@ def test_benchmark_starts_ray_in_offline_mode_even_when_run_against_an_earlier_r
 ) -> None:
     old = sources("", tmp_path / "old")
     (old / "benchmarks").symlink_to(ROOT / "benchmarks")
-    program = f"{STAND_IN}from benchmarks.five import own_ray; own_ray().__enter__()"
+    program = f"{STAND_IN}from benchmarks.harness.ray_cluster import own_ray; own_ray().__enter__()"
     assert output_of(program, old) == "local _skip\n"
 
 
@@ -285,7 +287,7 @@ def test_benchmark_disables_ray_usage_stats_before_it_imports_ray(tmp_path: Path
     )
     program = (
         "import tempfile; tempfile.mkdtemp = lambda **_: '.'\n"
-        "from benchmarks.five import own_ray; own_ray().__enter__()"
+        "from benchmarks.harness.ray_cluster import own_ray; own_ray().__enter__()"
     )
     assert output_of(program, tmp_path, PYTHONPATH=str(ROOT)) == "0\n"
 

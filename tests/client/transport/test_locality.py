@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from benchmarks.machines.cluster import Cluster
-from benchmarks.machines.cores import new_model
-from benchmarks.machines.load import Load
+from benchmarks.questions.throughput_by_machines.cluster import Cluster
+from benchmarks.questions.throughput_by_machines.cores import new_model
+from benchmarks.questions.throughput_by_machines.load import Load
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.core.client import hedging, locality
 from dynamo_ray.core.client.attempts import Attempts

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.gossip import Talker
+from benchmarks.questions.gossip_rounds import Talker
 from dynamo_ray.core.membership.gossip import (
     BUCKETS,
     DIGEST_BYTES,

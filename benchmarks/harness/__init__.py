@@ -1,0 +1,1 @@
+"""What the benchmarks share: clusters to measure, workloads, timing and reports."""

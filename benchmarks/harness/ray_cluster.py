@@ -1,0 +1,59 @@
+"""Helpers for benchmarks that add, remove or kill nodes of a five-node cluster on Ray."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.actors.local_ray import RAY_SETTINGS, start_here  # a path that all releases have
+
+import dynamo_ray
+
+BATCH = 500
+
+
+@contextmanager
+def own_ray() -> Iterator[Path]:
+    """Start a private Ray cluster, and yield a temporary directory for the benchmark's data."""
+    folder = tempfile.mkdtemp(prefix="drb", dir="/tmp")
+    os.environ["DYNAMO_RAY_HOME"] = folder
+    for name, value in RAY_SETTINGS.items():  # `offline` imports Ray, which reads these
+        os.environ.setdefault(name, value)
+    with _offline():
+        start_here()  # Ray stops when this process exits
+    try:
+        yield Path(folder)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _offline() -> AbstractContextManager[None]:
+    """Return this checkout's context manager that keeps Ray offline. Older releases lack it."""
+    path = Path(__file__).resolve().parents[2] / "dynamo_ray/actors/ray_cluster/offline_ray.py"
+    spec = spec_from_file_location("offline_ray", path)
+    assert spec is not None and spec.loader is not None
+    spec.loader.exec_module(module := module_from_spec(spec))
+    block: AbstractContextManager[None] = module.offline()
+    return block
+
+
+def five_nodes(name: str, data_dir: Path, **options: Any) -> dynamo_ray.Cluster:
+    """Start a five-node cluster, reusing any data in `data_dir`. Use it as a context manager."""
+    return dynamo_ray.start(name, nodes=5, data_dir=data_dir, **options)
+
+
+async def load(client: dynamo_ray.AsyncClient, keys: Sequence[str], value: bytes) -> None:
+    """Write the same value to all keys, in batches."""
+    for at in range(0, len(keys), BATCH):
+        await client.put_many(dict.fromkeys(keys[at : at + BATCH], value), timeout_s=10)
+
+
+def is_quiet(repair: dict[str, Any]) -> bool:
+    """Return whether a node's repair status shows a finished anti-entropy round and none active."""
+    return bool(repair) and repair["round_s"] is not None and repair["running"] is None

@@ -1,0 +1,1 @@
+"""The stores and baselines that dynamo_ray is compared with."""

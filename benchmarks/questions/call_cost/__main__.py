@@ -1,0 +1,80 @@
+"""Compares Dynamo's calls with blind puts and gets, on real Ray actors with N=3 R=2 W=2.
+
+    python -m benchmarks call_cost [SECTION ...] [--against ../other/.venv/bin/python]
+
+In each round, all cases of a section take turns. A cluster with nodes down takes turns with a
+healthy one. With `--against`, the clusters of both checkouts run at once, and take turns too.
+
+The time of a call alone is the median of a turn, but in the section `shared` it is the mean, which
+includes the folds. Figures are medians of all rounds, with the range in brackets. CPU time is that
+of the client and the servers together. The fast path's shares are those of the keys at the
+coordinators and of the requests at the nodes, in an extra turn after the rounds. The nodes' share
+covers only ordinary keys.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from benchmarks.harness.checkout import Ask, worker_of
+from benchmarks.harness.workloads import Missing
+from benchmarks.questions.call_cost.loads import Turn
+from benchmarks.questions.call_cost.sections import SECTIONS, Case, Row, cases_of
+from benchmarks.questions.call_cost.table import table
+
+
+def measure(
+    workers: Sequence[Ask], rows: list[Row], rounds: int, seconds: float
+) -> list[dict[Case, list[Turn]]]:
+    """Return each worker's timed runs of the cases in `rows`, after a round that warms up."""
+    cases = cases_of(rows)
+    for ask in workers:
+        ask("prepare", cases)
+    turns: list[dict[Case, list[Turn]]] = [{case: [] for case in cases} for _ in workers]
+    order = [(case, *side) for case in cases for side in zip(workers, turns, strict=True)]
+    for case, ask, _ in order:
+        ask("measure", case, 0)
+    for _ in range(rounds):
+        order.reverse()  # so that no case always follows the same one
+        for case, ask, taken in order:
+            taken[case].append(ask("measure", case, seconds))
+    for ask in workers:
+        ask("check")
+    return turns
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help=", ".join(SECTIONS))
+    parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
+    parser.add_argument("--only", default="", metavar="TEXT", help="rows with it in call or load")
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--seconds", type=float, default=0.15, help="minimum length of a turn")
+    options = parser.parse_args(argv)
+    if unknown := set(options.sections) - SECTIONS.keys():
+        parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    with ExitStack() as stack:
+        pythons = filter(None, (sys.executable, options.against))
+        workers = [stack.enter_context(worker_of(python)) for python in pythons]
+        for name, ask in zip(("this", "the other"), workers, strict=False):
+            print(f"{name} checkout: {ask('location')}")
+        for name in options.sections or SECTIONS:
+            rows = [r for r in SECTIONS[name] if options.only in f"{r.case.call}, {r.case.load}"]
+            if not rows:
+                continue
+            try:
+                turns = measure(workers, rows, options.rounds, options.seconds)
+                shares = {row.case: workers[0]("fast_shares", row.case) for row in rows}
+                lines = table(rows, shares, *turns)
+            except Missing as missing:
+                lines = [f"skipped: {missing}"]
+            print(f"\n## {name}\n", *lines, sep="\n", flush=True)
+
+
+if __name__ == "__main__":
+    main()

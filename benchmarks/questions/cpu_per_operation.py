@@ -1,0 +1,155 @@
+"""Measures the CPU time per operation with and without the fast path, without Ray.
+
+    python -m benchmarks cpu_per_operation [--encryption]
+
+Two clusters take turns in each round, one of them with DYNAMO_RAY_NATIVE=0. With --encryption, they
+run with and without TLS instead. Each cluster has three nodes in a child process and a client with
+an embedded coordinator. The CPU time of an idle cluster is subtracted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from statistics import median
+from time import perf_counter, process_time
+from typing import Any
+
+import uvloop
+
+from benchmarks.harness import workloads
+from benchmarks.harness.certificates import encryption
+from benchmarks.harness.child_nodes import SERVE, Apart, load, run_members, serve
+from benchmarks.harness.report import spread
+from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.native import ENVIRONMENT
+from dynamo_ray.server.node.server import NodeServer
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT as ENCRYPT
+
+ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
+IDLE_S = 0.5
+# The two clusters to compare, and the environment variables to start each with.
+IMPLEMENTATIONS = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
+Arms = dict[str, dict[str, str]]
+
+
+@dataclass(frozen=True)
+class Case:
+    """A row of the results: `calls` calls of the operation `verb`, `in_flight` at a time."""
+
+    name: str
+    verb: str
+    in_flight: int
+    calls: int
+
+
+CASES = (
+    Case("a put alone", "put", 1, 600),
+    Case("a get alone", "get", 1, 1000),
+    Case("a put, 64 in flight", "put", 64, 8000),
+    Case("a get, 64 in flight", "get", 64, 16000),
+    Case("a key of put_many", "put_many", 1, 10),
+    Case("a key of get_many", "get_many", 1, 20),
+)
+
+
+class Trio(Apart):
+    """A three-node cluster in a child process, in which every node holds every key."""
+
+    verbs = workloads.VERBS
+
+    def __init__(self, name: str) -> None:
+        settings = Settings(n=3, r=2, w=2, times=Times(repair_s=ONCE_S))
+        super().__init__(name, settings, 3, "benchmarks.questions.cpu_per_operation")
+
+
+# For each case and cluster, the results of `measure` in each round.
+Taken = dict[Case, dict[str, list[tuple[float, float]]]]
+
+
+async def measure(trio: Trio, space: workloads.Keyspace, case: Case) -> tuple[float, float]:
+    """Run one case. Return the CPU microseconds per key as (nodes, client and coordinator)."""
+    idle, idle_s = await _taken(trio, asyncio.sleep(IDLE_S))
+    call = workloads.call_of(trio, case.verb, space)
+    busy, busy_s = await _taken(
+        trio, workloads.closed_loop(call, case.in_flight, case.calls, 60), workloads.SETTLE_S
+    )
+    keys = case.calls * (workloads.KEYS_PER_CALL if case.verb.endswith("many") else 1)
+    nodes, here = (
+        (took - rest * busy_s / idle_s) / keys * 1e6 for took, rest in zip(busy, idle, strict=True)
+    )
+    return nodes, here
+
+
+async def _taken(trio: Trio, work: Any, settle_s: float = 0.0) -> tuple[tuple[float, float], float]:
+    began, before, here = perf_counter(), await trio.ask("time"), process_time()
+    await work
+    here = process_time() - here
+    await asyncio.sleep(settle_s)
+    return (await trio.ask("time") - before, here), perf_counter() - began
+
+
+async def compare(arms: Arms, keys: int, rounds: int) -> Taken:
+    """Start a cluster for each set of environment variables in `arms`, and measure all cases."""
+    space = workloads.Keyspace(keys=keys)
+    trios = {arm: Trio(arm) for arm in arms}
+    taken: Taken = {case: {arm: [] for arm in arms} for case in CASES}
+    try:
+        for arm, trio in trios.items():
+            os.environ |= arms[arm]
+            await trio.start()
+            await load(trio, space)
+        gc.freeze()
+        for at in range(rounds):
+            for case in CASES:
+                for arm in list(arms)[:: 1 if at % 2 else -1]:
+                    taken[case][arm].append(await measure(trios[arm], space, case))
+    finally:
+        for trio in trios.values():
+            await trio.close()
+    return taken
+
+
+async def _answer(nodes: list[NodeServer], line: str) -> Any:
+    return process_time()
+
+
+def told(taken: Taken) -> list[str]:
+    """Format one line per case, with each cluster's median CPU time and the ratio between them."""
+    lines = []
+    for case, arms in taken.items():
+        sums = {arm: [sum(one) for one in rows] for arm, rows in arms.items()}
+        parts = [
+            f"{arm} {median(one[0] for one in rows):.1f} + {median(one[1] for one in rows):.1f}"
+            f" = {median(sums[arm]):.1f}"
+            for arm, rows in arms.items()
+        ]
+        ratios: Sequence[float] = [b / a for a, b in zip(*sums.values(), strict=True)]
+        lines.append(f"{case.name:22} {'   '.join(parts)}   × {spread(ratios)}")
+    return lines
+
+
+def main() -> None:
+    if SERVE in sys.argv:
+        run_members(serve(_answer))
+        return
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keys", type=int, default=10_000)
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--encryption", action="store_true", help="measure the cost of TLS")
+    options = parser.parse_args()
+    with encryption() if options.encryption else nullcontext() as how:
+        arms = {"in the clear": {ENCRYPT: ""}, "by TLS": {ENCRYPT: how}} if how else IMPLEMENTATIONS
+        taken = uvloop.run(compare(arms, options.keys, options.rounds))
+    print("CPU time in µs: nodes + client and coordinator = sum")
+    print("\n".join(told(taken)))
+
+
+if __name__ == "__main__":
+    main()

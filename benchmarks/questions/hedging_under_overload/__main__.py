@@ -1,0 +1,65 @@
+"""Measures what hedging costs on an overloaded machine, where every member looks slow.
+
+    python -m benchmarks hedging_under_overload [--against ../other/.venv/bin/python]
+        [--rounds 5] [--seconds 20]
+
+Several client processes saturate five nodes, with and without CPU hogs beside them. Right after
+each turn, a light load shows whether the latency has recovered. With `--against`, the clusters of
+both checkouts get their load at once. benchmarks/README.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+from benchmarks.harness.checkout import Ask, worker_of
+from benchmarks.questions.hedging_under_overload.loads import LOADS, Load, Turn
+from benchmarks.questions.hedging_under_overload.table import table
+
+WARM_UP_S = 0.5
+
+
+def measure(
+    workers: Sequence[Ask], loads: Sequence[Load], rounds: int, seconds: float
+) -> list[dict[Load, list[Turn]]]:
+    """Return each worker's turns under each load, after a turn that warms up."""
+    turns: list[dict[Load, list[Turn]]] = [{load: [] for load in loads} for _ in workers]
+    for is_exact in {load.is_exact for load in loads}:
+        for ask in workers:
+            ask(Load(is_exact), WARM_UP_S)
+    # At the same time, because a shared machine's speed changes by more than hedging costs.
+    with ThreadPoolExecutor(len(workers)) as threads:
+        for load in [*loads] * rounds:
+            running = [threads.submit(ask, load, seconds) for ask in workers]
+            for taken, one in zip(turns, running, strict=True):
+                taken[load].append(one.result())
+    return turns
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
+    parser.add_argument("--only", default="", metavar="TEXT", help="the loads that contain it")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=20, help="length of a turn")
+    options = parser.parse_args(argv)
+    if options.rounds < 1 or options.seconds < 0.1:
+        parser.error("a measurement needs at least one round of 0.1 seconds")
+    if not (loads := [load for load in LOADS if options.only in str(load)]):
+        parser.error(f"--only matches none of these loads: {'; '.join(map(str, LOADS))}")
+    with ExitStack() as stack:
+        pythons = filter(None, (sys.executable, options.against))
+        workers = [stack.enter_context(worker_of(one, f"{__package__}.worker")) for one in pythons]
+        for name, ask in zip(("this", "the other"), workers, strict=False):
+            print(f"{name} checkout: {ask()}")
+        print("", *table(*measure(workers, loads, options.rounds, options.seconds)), sep="\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,85 @@
+"""Measures one round of one store: a run on healthy servers, and a run with each fault."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from time import perf_counter
+
+from benchmarks.harness.schedule import Run, count_siblings, run_schedule
+from benchmarks.harness.scheduled_stores import Dynamo
+from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL
+from benchmarks.questions.call_cost.calls import VALUE, key_of
+from benchmarks.questions.latency_across_failure.etcd import Etcd
+from benchmarks.questions.latency_across_failure.faults import KILLED, Fault, killing, stopping
+from benchmarks.questions.latency_across_failure.sentinel import WatchedRedis
+from benchmarks.questions.latency_across_failure.table import Results
+
+PERIOD_S = 0.002  # for a get and a put
+EXACT_PERIOD_S = 0.01  # leaves time for fsync
+WARM_UP_S = 0.5
+BATCHES = 30
+
+Servers = Dynamo | WatchedRedis | Etcd
+Starter = Callable[[], AbstractContextManager[Servers]]
+
+
+def measure_round(
+    start: Starter,
+    faults: Sequence[Fault],
+    seconds: float,
+    results: Results,
+    is_exact: bool = False,
+) -> None:
+    """Add a healthy run and a run with each fault to `results`. Only a kill ends the servers."""
+    period_s = EXACT_PERIOD_S if is_exact else PERIOD_S
+    count = round(seconds / period_s)
+    keys = [
+        key_of(b"key", number) for number in range(max(KEYS_PER_CALL if is_exact else KEYS, count))
+    ]
+    kills = [fault for fault in faults if fault.kind == KILLED]
+    first = [None, *(fault for fault in faults if fault not in kills), *kills[:1]]
+    for turns in first, *([kill] for kill in kills[1:]):
+        with start() as store:
+            for at in range(0, len(keys), KEYS_PER_CALL):
+                store.put_many(dict.fromkeys(keys[at : at + KEYS_PER_CALL], VALUE))
+            store.wait_until_healthy()
+            for fault in turns:
+                gc.collect()
+                gc.freeze()  # a full collection of this process would count as a pause of the store
+                run_schedule(store, keys[: round(WARM_UP_S / period_s)], period_s)
+                if fault is None and not is_exact:  # etcd has no call that reads so many keys
+                    results.batches_s += [_time_batch(store, keys) for _ in range(BATCHES)]
+                used = random.sample(keys, count)
+                run = _run_with(fault, store, used, period_s)
+                if store.has_siblings:
+                    run.siblings = count_siblings(store, used)
+                results.runs.setdefault(fault, []).append(run)
+
+
+def _time_batch(store: Servers, keys: Sequence[bytes]) -> float:
+    assert not isinstance(store, Etcd)
+    batch = random.sample(keys, KEYS_PER_CALL)
+    began = perf_counter()
+    store.get_many(batch)
+    return perf_counter() - began
+
+
+def _run_with(fault: Fault | None, store: Servers, keys: Sequence[bytes], period_s: float) -> Run:
+    seconds = len(keys) * period_s
+    if fault is None:
+        return run_schedule(store, keys, period_s)
+    if fault.kind != KILLED:
+        stops = stopping(store.pid_of(fault.role), fault, seconds)
+        return run_schedule(store, keys, period_s, stops, store.wait_until_healthy)
+    kill = killing(partial(store.kill, fault.role), fault.span_s(seconds)[0])
+    run = run_schedule(store, keys, period_s, kill)
+    if (dead := store.count_dead()) != 1:
+        raise RuntimeError(
+            f"{dead} servers are down instead of one, so the figures are invalid; try again on a"
+            " less busy machine"
+        )
+    return run

@@ -1,0 +1,76 @@
+"""Formats the results as a Markdown table, with one row for each store and fault."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+
+from benchmarks.harness.report import number, percentile, times
+from benchmarks.harness.schedule import Run
+from benchmarks.harness.workloads import KEYS_PER_CALL
+from benchmarks.questions.latency_across_failure.faults import Fault
+
+HEADS = (
+    "",
+    "get p50 / p99.9, ms",
+    "put p50 / p99.9, ms",
+    "p99.9 beside healthy",
+    "failed",
+    "puts lost",
+    "keys with siblings",
+)
+
+
+@dataclass
+class Results:
+    """All rounds of one store: its runs by fault, where None is healthy, and its batched gets."""
+
+    runs: dict[Fault | None, list[Run]] = field(default_factory=dict)
+    batches_s: list[float] = field(default_factory=list)
+
+
+def table(stores: Mapping[str, Results]) -> list[str]:
+    """Return the table's lines, then each row's pause in each round, and the batched gets."""
+    lines = [_line(HEADS), "|---" * len(HEADS) + "|"]
+    pauses, batches = ["", "Longest pause in each round, ms:"], []
+    for name, results in stores.items():
+        for fault, runs in results.runs.items():
+            row = f"{name}, {fault or 'healthy'}"
+            lines.append(_line([row, *_cells(runs, results.runs[None])]))
+            pauses.append(f"- {row}: {'; '.join(_ms(run.longest_pause_s) for run in runs)}")
+        if results.batches_s:
+            batches.append(f"- {name}: {_ms(median(results.batches_s))}")
+    if batches:
+        batches[:0] = "", f"Median get of {KEYS_PER_CALL:,} keys, ms:"
+    return lines + pauses + batches
+
+
+def _cells(runs: Sequence[Run], healthy: Sequence[Run]) -> list[str]:
+    tail_s, usual_s = _tail_s(runs), _tail_s(healthy)
+    siblings = [run.siblings for run in runs if run.siblings is not None]
+    return [
+        *(f"{_ms(percentile(its, 500))} / {_ms(percentile(its, 999))}" for its in _pooled(runs)),
+        f"{times(tail_s / usual_s)} ×" if tail_s and usual_s else "–",
+        f"{sum(run.failed for run in runs):,}",
+        f"{sum(run.lost for run in runs):,}",
+        f"{sum(siblings):,}" if siblings else "",
+    ]
+
+
+def _pooled(runs: Sequence[Run]) -> tuple[list[float], list[float]]:
+    """Return the latencies of the gets and of the puts of all rounds."""
+    return [s for run in runs for s in run.gets_s], [s for run in runs for s in run.puts_s]
+
+
+def _tail_s(runs: Sequence[Run]) -> float | None:
+    """Return the 99.9th percentile of the gets or of the puts, whichever is higher."""
+    return max(filter(None, (percentile(its, 999) for its in _pooled(runs))), default=None)
+
+
+def _line(cells: Iterable[str]) -> str:
+    return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells)
+
+
+def _ms(seconds: float | None) -> str:
+    return number(None if seconds is None else seconds * 1000)

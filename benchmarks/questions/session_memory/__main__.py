@@ -1,0 +1,125 @@
+"""Measures whether a node's memory follows the live data of a session store.
+
+    python -m benchmarks session_memory expire|delete|faults [--seconds N] [--life N] [--rate N]
+    python -m benchmarks session_memory removal|freeing|restarts|draw
+
+Three nodes with default settings run on Ray, and one Redis server gets the same sessions. The exit
+code is 1 if a live session is missing, or if a deleted, expired or overwritten one is back.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import dynamo_ray
+from benchmarks.harness.ray_cluster import own_ray
+from benchmarks.questions.session_memory import freeing, removal, restarts
+from benchmarks.questions.session_memory.memory import MemoryRun, Record, one_redis
+from benchmarks.questions.session_memory.picture import svg_of
+from benchmarks.questions.session_memory.workload import patiently
+
+# The help of each workload, and its default duration and lifetime in seconds.
+WORKLOADS = {
+    "expire": ("sessions expire, a tenth of them after a renewal", 600, 20),
+    "delete": ("sessions are deleted", 600, 20),
+    "faults": ("both, with kills, a backup and a merging restore", 3600, 1800),
+}
+
+
+@contextmanager
+def three_nodes(data_dir: Path) -> Iterator[tuple[dynamo_ray.Cluster, dynamo_ray.Client]]:
+    with (
+        dynamo_ray.start(f"sessions-{data_dir.name}", nodes=3, data_dir=data_dir) as cluster,
+        patiently(lambda: cluster.connect(timeout_s=10)) as client,
+    ):
+        yield cluster, client
+
+
+def measure_memory(options: argparse.Namespace) -> None:
+    record = Record(options.section, options.life, options.rate)
+
+    def save() -> None:
+        if options.json:
+            record.save(options.json)
+        if options.svg:
+            options.svg.write_text(svg_of(record))
+
+    with one_redis() as redis, own_ray() as folder, three_nodes(folder / "data") as ours:
+        MemoryRun(*ours, redis, record, folder / "backups").run(options.seconds, save)
+        print(record.summary())
+    if record.examples:
+        raise SystemExit(f"some sessions are wrong: {record.examples}")
+
+
+def measure_removal(options: argparse.Namespace) -> None:
+    with own_ray() as folder:
+        for name in ("expired", "deleted"):
+            with three_nodes(folder / name) as ours:
+                samples = removal.write(*ours, name == "deleted", options.seconds)
+            written, removed = removal.rates(samples)
+            print(f"{name} keys: {written:,.0f} written and {removed:,.0f} removed a second")
+
+
+def measure_freeing(options: argparse.Namespace) -> None:
+    with own_ray() as folder, three_nodes(folder / "data") as ours:
+        freeing.measure(*ours, options.size, options.exact, options.seconds)
+
+
+def measure_restarts(options: argparse.Namespace) -> None:
+    sizes = restarts.sizes(options.count, options.rest)
+    print(
+        f"a key's state: {sizes[0]:,} B at first, {sizes[-1]:,} B after {options.count} restarts,"
+        f" at most {max(sizes):,} B"
+    )
+
+
+def draw(options: argparse.Namespace) -> None:
+    record = Record(**json.loads(options.json.read_text()))
+    options.svg.write_text(svg_of(record))
+    print(record.summary())
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
+
+
+def main(argv: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    sections = parser.add_subparsers(dest="section", required=True)
+    for name, (text, seconds, life_s) in WORKLOADS.items():
+        one = sections.add_parser(name, help=text)
+        one.add_argument("--seconds", type=positive, default=seconds, help="run time")
+        one.add_argument("--life", type=positive, default=life_s, help="a session's seconds")
+        one.add_argument("--rate", type=positive, default=1000, help="new sessions a second")
+        one.add_argument("--json", type=Path, help="save the samples here, after each one")
+        one.add_argument("--svg", type=Path, help="draw the samples here, after each one")
+        one.set_defaults(run=measure_memory)
+    one = sections.add_parser("removal", help="keys removed and written a second, at full speed")
+    one.add_argument("--seconds", type=positive, default=360, help="time of each of the two runs")
+    one.set_defaults(run=measure_removal)
+    one = sections.add_parser("freeing", help="a node's memory after a mass delete")
+    one.add_argument("--size", type=positive, default=200, help="bytes of a value")
+    one.add_argument("--exact", action="store_true", help="use exact keys")
+    one.add_argument("--seconds", type=positive, default=360, help="time after the delete")
+    one.set_defaults(run=measure_freeing)
+    one = sections.add_parser("restarts", help="a key's size after restarts, in the simulator")
+    one.add_argument("--count", type=positive, default=100, help="number of restarts")
+    one.add_argument("--rest", type=positive, default=300, help="seconds between the key's puts")
+    one.set_defaults(run=measure_restarts)
+    one = sections.add_parser("draw", help="draw and summarise saved samples")
+    one.add_argument("json", type=Path)
+    one.add_argument("svg", type=Path)
+    one.set_defaults(run=draw)
+    options = parser.parse_args(argv)
+    options.run(options)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,129 @@
+"""Models throughput and tail latency against the number of machines.
+
+    python -m benchmarks throughput_by_machines [SECTION ...] [--machines 3,6,12]
+
+The real servers and clients run in virtual time, each on a virtual core of its own. The figures
+show how a cluster scales, and are no forecast of its speed. benchmarks/README.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from benchmarks.questions.throughput_by_machines.clients import clients
+from benchmarks.questions.throughput_by_machines.fitting import fit_prices
+from benchmarks.questions.throughput_by_machines.large import large
+from benchmarks.questions.throughput_by_machines.light_load import join, moves, silent, zones
+from benchmarks.questions.throughput_by_machines.meters import ROLES, Measured, Priced, Prices
+from benchmarks.questions.throughput_by_machines.picture import LINES, svg_of
+from benchmarks.questions.throughput_by_machines.real import real
+from benchmarks.questions.throughput_by_machines.shape import ZONES
+from benchmarks.questions.throughput_by_machines.throughput import (
+    control,
+    curve,
+    dead,
+    gains,
+    grown,
+    two,
+    unzoned,
+)
+from benchmarks.questions.throughput_by_machines.trial import Trial
+from dynamo_ray import native
+
+AT_FULL_LOAD = control, two, curve, unzoned, grown, dead
+SECTIONS = {
+    one.__name__: one for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real)
+}
+DEFAULT_SECTIONS = "control", "two", "curve"
+METERS = {"priced": Priced, "measured": Measured}
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    options = _options(argv)
+    print("This is a model: real servers and clients, in virtual time, each on a virtual core.")
+    if native.module() is None:
+        print("The fast path is not available, so all requests run in Python.")
+    trial = Trial(
+        _prices(options.prices),
+        options.machines,
+        options.clients,
+        options.callers,
+        options.operations,
+        options.seed,
+        METERS.get(options.meter),
+    )
+    _print_prices(trial.prices)
+    results = {}
+    for name in options.sections:
+        print(f"\n## {name}\n\n{SECTIONS[name].__doc__}\n", flush=True)
+        results[name] = SECTIONS[name](trial)
+    if options.svg:
+        options.svg.write_text(svg_of({name: results[name] for name in LINES if name in results}))
+    if len(points := results.get("curve", {})) > 1:
+        print(
+            f"\nIn the model, from {min(points)} to {max(points)} machines, the smallest gain per"
+            f" doubling is {min(gains(points)):.2f}"
+        )
+
+
+def _options(argv: Sequence[str] | None) -> argparse.Namespace:
+    listed = "\n".join(f"  {name:9}{section.__doc__}" for name, section in SECTIONS.items())
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog=f"sections (by default {', '.join(DEFAULT_SECTIONS)}):\n{listed}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("sections", nargs="*", metavar="SECTION", default=DEFAULT_SECTIONS)
+    add("--machines", type=sizes, default=(), metavar="N,N", help="instead of a section's sizes")
+    add("--clients", type=count, default=Trial.clients, help="on each machine, at full load")
+    add("--callers", type=count, default=Trial.callers, help="in each client, at full load")
+    add("--operations", type=count, default=Trial.operations, help="the fewest to measure")
+    add("--seed", type=int, default=Trial.seed)
+    add("--meter", choices=METERS, help="charge counted work, or the processor time that it took")
+    add("--prices", type=Path, metavar="FILE", help="read the prices, or fit and save them there")
+    add("--svg", type=Path, metavar="FILE", help="draw the sections curve, two and control")
+    options = parser.parse_args(argv)
+    if unknown := set(options.sections) - SECTIONS.keys():
+        parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    if options.svg and "curve" not in options.sections:
+        parser.error("--svg draws the section curve; add that section")
+    return options
+
+
+def count(text: str, least: int = 1) -> int:
+    if int(text) < least:
+        raise argparse.ArgumentTypeError(f"{text} is too few; give at least {least}")
+    return int(text)
+
+
+def sizes(text: str) -> list[int]:
+    return sorted({count(one, ZONES) for one in text.split(",")})
+
+
+def _prices(file: Path | None) -> Prices:
+    if file and file.exists():
+        return Prices(**json.loads(file.read_text()))
+    prices = fit_prices()
+    if file:
+        file.write_text(json.dumps(asdict(prices), indent=2) + "\n")
+    return prices
+
+
+def _print_prices(prices: Prices) -> None:
+    print(
+        f"Prices in µs: send {1e6 * prices.send_s:.1f}, receive {1e6 * prices.receive_s:.1f},"
+        f" poll {1e6 * prices.poll_s:.1f}; a Python call and a kB:",
+        ", ".join(
+            f"{role} {1e6 * prices.call_s[role]:.2f} and {1e9 * prices.byte_s[role]:.1f}"
+            for role in ROLES
+        ),
+    )
+
+
+if __name__ == "__main__":
+    main()
