@@ -1,4 +1,4 @@
-"""Runs this benchmark's worker with the dynamo_ray of any installed checkout."""
+"""Runs a benchmark's worker with the dynamo_ray of any installed checkout."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ ANSWER_S = 300
 STOP_S = 90
 
 Ask = Callable[..., Any]
-"""Calls the method of worker.Worker with the given name and arguments."""
+"""Sends its arguments to the worker, and returns the answer."""
 
 
 @contextmanager
-def worker_of(python: str, module: str = "benchmarks.questions.call_cost.worker") -> Iterator[Ask]:
+def worker_of(python: str, module: str) -> Iterator[Ask]:
     """Run a worker with the interpreter `python` for the duration of the block."""
     ours, theirs = multiprocessing.Pipe()
 

@@ -21,6 +21,7 @@ import msgpack
 
 from benchmarks.harness import workloads
 from benchmarks.harness.client_contestant import Served
+from benchmarks.harness.processes import block_bytes, resident_bytes
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
@@ -137,18 +138,6 @@ def run_members(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that starts members, on the same kind of event loop as their actors."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
-
-
-def resident_bytes(pid: int | str = "self") -> int:
-    """Return the resident memory (RSS) of a process, by default of this one."""
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def block_bytes() -> int:
-    """Return the bytes that this process has written to disk, according to /proc/self/io."""
-    lines = Path("/proc/self/io").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes"))
 
 
 async def asked() -> asyncio.StreamReader:

@@ -1,8 +1,12 @@
-"""Measures the CPU time of this process and all its descendants."""
+"""Measures the CPU time, memory and disk writes of processes, and helps to start servers."""
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import os
+import signal
+import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,3 +33,29 @@ def taken_s(pids: Sequence[int]) -> float:
         with suppress(OSError):
             total += time.clock_gettime(~pid << 3 | 2)  # Linux's CPU clock id for this pid
     return total
+
+
+def end_with_parent() -> None:
+    """Make Linux send this process SIGTERM when its parent dies, so that no server is orphaned."""
+    pr_set_pdeathsig = 1
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port: int = probe.getsockname()[1]
+        return port
+
+
+def resident_bytes(pid: int | str = "self") -> int:
+    """Return the resident memory (RSS) of a process, by default of this one."""
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def block_bytes() -> int:
+    """Return the bytes that this process has written to disk, according to /proc/self/io."""
+    lines = Path("/proc/self/io").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes"))

@@ -1,4 +1,4 @@
-"""Helpers for benchmarks that add, remove or kill nodes of a five-node cluster on Ray."""
+"""Starts a private Ray for a benchmark, and starts and loads a cluster on it."""
 
 from __future__ import annotations
 
@@ -20,16 +20,23 @@ BATCH = 500
 
 @contextmanager
 def own_ray() -> Iterator[Path]:
-    """Start a private Ray cluster, and yield a temporary directory for the benchmark's data."""
+    """Run a private Ray cluster during the block, and yield a temporary directory for data."""
     folder = tempfile.mkdtemp(prefix="drb", dir="/tmp")
     os.environ["DYNAMO_RAY_HOME"] = folder
-    for name, value in RAY_SETTINGS.items():  # `offline` imports Ray, which reads these
+    for name, value in RAY_SETTINGS.items():  # Ray reads these when it is imported
         os.environ.setdefault(name, value)
-    with _offline():
-        start_here()  # Ray stops when this process exits
+    # Ray's workers import the peers' actors. Resolving the link that checkout.py makes would also
+    # give them this checkout's dynamo_ray, instead of the one that is measured.
+    paths = str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    import ray
+
     try:
+        with _offline():
+            start_here()
         yield Path(folder)
     finally:
+        ray.shutdown()
         shutil.rmtree(folder, ignore_errors=True)
 
 

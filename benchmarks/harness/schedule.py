@@ -19,6 +19,8 @@ from benchmarks.harness.workloads import KEYS_PER_CALL, VALUE_BYTES
 SPIN_S = 150e-6  # a sleep may end this late, which would count as the store's latency
 MAX_LAG_S = 30.0
 RECOVER_S = 60.0  # the longest wait for the servers to be healthy again
+PERIOD_S = 0.002  # for a get and a put
+EXACT_PERIOD_S = 0.01  # leaves time for fsync
 
 
 class Store(Protocol):

@@ -1,21 +1,18 @@
-"""The benchmark's dynamo_ray: five storage nodes on Ray actors, with N=3 R=2 W=2."""
+"""The ordinary and the exact keys of a cluster on Ray, as stores for schedule.py."""
 
 from __future__ import annotations
 
 import os
 import signal
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import ray
 
 import dynamo_ray
-from benchmarks.harness.ray_cluster import five_nodes
+from benchmarks.harness.retries import until
 from benchmarks.harness.schedule import RECOVER_S
-from benchmarks.peers.redis_servers import until
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import log_filter
 
@@ -84,12 +81,21 @@ class Dynamo:
         return sum(not node.pid for node in self._cluster.status().nodes)
 
 
-@contextmanager
-def dynamo_in(folder: Path) -> Iterator[Dynamo]:
-    """Run a new cluster, with its data under `folder`, for the duration of the block."""
-    with (
-        tempfile.TemporaryDirectory(dir=folder) as data,
-        five_nodes("failover", Path(data), n=3, r=2, w=2) as cluster,
-        cluster.connect() as client,
-    ):
-        yield Dynamo(cluster, client)
+class ExactKeys(Dynamo):
+    """A cluster whose exact keys are read, and written unconditionally."""
+
+    has_siblings = False
+
+    def get(self, key: bytes) -> bytes:
+        assert self._client.exact.get(key).value, "a get has found no value"
+        return b""
+
+    def put(self, key: bytes, value: bytes, context: bytes) -> None:
+        self._client.exact.put(key, value)
+
+    def put_many(self, values: Mapping[bytes, bytes]) -> None:
+        self._client.exact.put_many(values)
+
+    def values_of(self, keys: Sequence[bytes]) -> list[Sequence[bytes | None]]:
+        found = self._client.exact.get_many(keys)
+        return [(found[key].value,) for key in keys]

@@ -23,6 +23,7 @@ from benchmarks.harness.report import Round
 KEYS = 10_000
 KEYS_PER_CALL = 1_000
 VALUE_BYTES = 100
+VALUE = bytes(VALUE_BYTES)
 
 # The pause after a measurement, so that leftover work is not charged to the next contestant.
 SETTLE_S = 0.02
@@ -244,3 +245,8 @@ async def compare(
                     taken = await measure(contestant, workload, space, seconds, idle)
                     results.setdefault((workload.name, contestant.name), []).append(taken)
     return results
+
+
+def key_of(prefix: bytes, number: int) -> bytes:
+    """Return a key of 16 bytes, for a prefix of three."""
+    return b"%s-%012d" % (prefix, number)

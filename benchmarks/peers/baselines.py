@@ -19,7 +19,7 @@ import msgpack
 import ray
 
 from benchmarks.harness.workloads import VERBS
-from benchmarks.peers.redis_servers import RayContestant
+from benchmarks.peers.dict_actors import RayContestant
 
 PUT, GET, PUT_MANY, GET_MANY = range(4)
 HOST = "127.0.0.1"

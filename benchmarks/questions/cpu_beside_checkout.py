@@ -21,9 +21,9 @@ import uvloop
 
 from benchmarks.harness import child_nodes, workloads
 from benchmarks.harness.child_nodes import ROOT, load
+from benchmarks.harness.cpu_cases import CASES, Case
 from benchmarks.harness.report import spread
-from benchmarks.questions.cpu_by_cluster_size import CALM, IDLE_S, Cluster, Taken, during, measure
-from benchmarks.questions.cpu_per_operation import CASES, Case
+from benchmarks.harness.timed_cluster import CALM, IDLE_S, Cluster, Taken, during, measure
 
 ALONE_OR_MANY = CASES[:4]
 HERE, OTHER, AGAIN = "this checkout", "the other", "again"

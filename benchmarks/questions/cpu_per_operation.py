@@ -16,7 +16,6 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
 from statistics import median
 from time import perf_counter, process_time
 from typing import Any
@@ -26,37 +25,17 @@ import uvloop
 from benchmarks.harness import workloads
 from benchmarks.harness.certificates import encryption
 from benchmarks.harness.child_nodes import SERVE, Apart, load, run_members, serve
+from benchmarks.harness.cpu_cases import CASES, ONCE_S, Case
 from benchmarks.harness.report import spread
+from benchmarks.harness.timed_cluster import cpu_time
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.native import ENVIRONMENT
-from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT as ENCRYPT
 
-ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 IDLE_S = 0.5
 # The two clusters to compare, and the environment variables to start each with.
 IMPLEMENTATIONS = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
 Arms = dict[str, dict[str, str]]
-
-
-@dataclass(frozen=True)
-class Case:
-    """A row of the results: `calls` calls of the operation `verb`, `in_flight` at a time."""
-
-    name: str
-    verb: str
-    in_flight: int
-    calls: int
-
-
-CASES = (
-    Case("a put alone", "put", 1, 600),
-    Case("a get alone", "get", 1, 1000),
-    Case("a put, 64 in flight", "put", 64, 8000),
-    Case("a get, 64 in flight", "get", 64, 16000),
-    Case("a key of put_many", "put_many", 1, 10),
-    Case("a key of get_many", "get_many", 1, 20),
-)
 
 
 class Trio(Apart):
@@ -116,10 +95,6 @@ async def compare(arms: Arms, keys: int, rounds: int) -> Taken:
     return taken
 
 
-async def _answer(nodes: list[NodeServer], line: str) -> Any:
-    return process_time()
-
-
 def told(taken: Taken) -> list[str]:
     """Format one line per case, with each cluster's median CPU time and the ratio between them."""
     lines = []
@@ -137,7 +112,7 @@ def told(taken: Taken) -> list[str]:
 
 def main() -> None:
     if SERVE in sys.argv:
-        run_members(serve(_answer))
+        run_members(serve(cpu_time))
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=10_000)

@@ -17,12 +17,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Any
 
-from benchmarks.harness import report, workloads
+from benchmarks.harness import comparison, report, workloads
 from benchmarks.harness.ray_contestants import Store
 from benchmarks.harness.workloads import Workload
 from benchmarks.peers import redis_servers
 from benchmarks.peers.etcd.members import connect_to_leader, three_members
-from benchmarks.questions import speed_beside_peers
 from dynamo_ray.client.exact.api import AsyncExactKeys
 
 CLIENTS = 64
@@ -244,16 +243,16 @@ async def run(
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Run the benchmark and verify the counters. Return (result rows, notes for the report)."""
     space = workloads.Keyspace(value_bytes=options.value_bytes)
-    chosen = [one for one in WORKLOADS if speed_beside_peers.wanted(one.name, options.workload)]
+    chosen = [one for one in WORKLOADS if comparison.wanted(one.name, options.workload)]
     async with contextlib.AsyncExitStack() as closing:
-        started, notes = await speed_beside_peers.start_all(contestants, space, closing)
+        started, notes = await comparison.start_all(contestants, space, closing)
         results = await workloads.compare(
             started,
             chosen,
             space,
             rounds=options.rounds,
             seconds=options.seconds,
-            say=speed_beside_peers.say,
+            say=comparison.say,
         )
         notes += [await check_sum(one) for one in started if "add" in one.verbs]
         notes += [await one.check_leader() for one in started if isinstance(one, Etcd)]
@@ -264,11 +263,11 @@ async def run(
 
 def main(argv: Sequence[str] | None = None) -> list[dict[str, Any]]:
     """Run the exact-key benchmark, print the results, and return them."""
-    options = speed_beside_peers.options_of(argv)
+    options = comparison.options_of(argv)
     strict = Strict()
     others = [StrictAgain(strict), Exact(strict), ExactApart(strict), Etcd(), RedisSynced()]
-    chosen = [strict, *(one for one in others if speed_beside_peers.wanted(one.name, options.only))]
-    return speed_beside_peers.told(run(chosen, options, strict.name), options, strict.name)
+    chosen = [strict, *(one for one in others if comparison.wanted(one.name, options.only))]
+    return comparison.told(run(chosen, options, strict.name), options, strict.name)
 
 
 if __name__ == "__main__":

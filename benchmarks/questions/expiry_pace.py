@@ -21,7 +21,8 @@ from typing import Any, NamedTuple
 
 import uvloop
 
-from benchmarks.harness.child_nodes import SERVE, Apart, resident_bytes, run_members, serve
+from benchmarks.harness.child_nodes import SERVE, Apart, run_members, serve
+from benchmarks.harness.processes import resident_bytes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.node.server import NodeServer
 

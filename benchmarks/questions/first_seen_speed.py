@@ -19,8 +19,8 @@ from typing import Any
 import ray
 
 import dynamo_ray
+from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.ray_contestants import Store
-from benchmarks.questions.speed_beside_peers import own_ray
 from dynamo_ray.wire.event_loop import new_event_loop
 
 CALLERS = 4

@@ -19,8 +19,9 @@ from typing import Any
 import uvloop
 
 from benchmarks.harness import workloads
-from benchmarks.harness.child_nodes import load, resident_bytes
-from benchmarks.questions.cpu_by_cluster_size import CALM, IDLE_S, Cluster, Taken, during
+from benchmarks.harness.child_nodes import load
+from benchmarks.harness.processes import resident_bytes
+from benchmarks.harness.timed_cluster import CALM, IDLE_S, Cluster, Taken, during
 from dynamo_ray.admin.status import status
 from dynamo_ray.core.metrics.families import FAMILIES, HISTOGRAM
 from dynamo_ray.monitor.collecting import Collector

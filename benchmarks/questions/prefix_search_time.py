@@ -19,10 +19,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.harness import comparison
 from benchmarks.harness.ray_contestants import Store
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers import redis_servers
-from benchmarks.questions import speed_beside_peers
 from dynamo_ray.client.bulk_write import Item, WriteOptions, write_all
 
 KEYS, FOUND = 1_500_000, 10
@@ -139,7 +139,7 @@ async def run(options: argparse.Namespace) -> list[dict[str, Any]]:
     """Load and measure the selected contestants, and return one row of timings for each."""
     first, second = Found(), SortedSet()
     contestants = [first, Scanned(first), second, Scan(second)]
-    chosen = [one for one in contestants if speed_beside_peers.wanted(one.name, options.only)]
+    chosen = [one for one in contestants if comparison.wanted(one.name, options.only)]
     started: list[Any] = []
     rows = []
     try:

@@ -22,8 +22,9 @@ from typing import NamedTuple
 import redis
 
 import dynamo_ray
+from benchmarks.harness.processes import free_port
 from benchmarks.harness.report import spread
-from benchmarks.peers.redis_servers import RedisServers, free_port, wait_for_replicas
+from benchmarks.peers.redis_servers import RedisServers, wait_for_replicas
 
 KEYS, VALUE_BYTES = 10_000, 100
 BASELINE, SYNCED, OURS = "Redis", "Redis, fsync always", "dynamo_ray"

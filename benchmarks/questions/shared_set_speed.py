@@ -18,8 +18,8 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Protocol, TypeVar
 
+from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.ray_contestants import Store
-from benchmarks.questions import speed_beside_peers
 from dynamo_ray import AsyncClient, last_write_wins
 from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
 
@@ -192,7 +192,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--json", type=Path, help="also save the results to this JSON file")
     options = parser.parse_args(argv)
-    with speed_beside_peers.own_ray():
+    with own_ray():
         results = asyncio.run(run(options.sizes, options.rounds))
     print(*table(results), sep="\n")
     if options.json:

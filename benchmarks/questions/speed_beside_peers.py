@@ -11,53 +11,15 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import datetime
-import logging
-import os
-import platform
-import shutil
-import sys
-import tempfile
-from collections.abc import Coroutine, Iterator, Sequence
-from importlib import metadata
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any
 
-import ray
-import uvloop
-
 from benchmarks.harness import report, workloads
+from benchmarks.harness.comparison import options_of, say, start_all, told, wanted
 from benchmarks.harness.ray_contestants import BlockingStore, Store
-from benchmarks.peers import baselines, redis_servers, relay
-from dynamo_ray.actors.ray_cluster.offline_ray import offline
+from benchmarks.peers import baselines, dict_actors, redis_servers, relay
 
-ROOT = Path(__file__).resolve().parents[2]
 BASELINE = baselines.WireFloor().name
-
-
-@contextlib.contextmanager
-def own_ray() -> Iterator[None]:
-    """Run a private local Ray cluster for the duration of the block, then delete its files."""
-    # Ray's workers default to nice 15. For fairness, run them at 0 like the client and Redis.
-    os.environ.setdefault("RAY_worker_niceness", "0")
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-    folder = tempfile.mkdtemp(dir="/tmp")  # keeps Ray's Unix socket paths short enough
-    try:
-        with offline():
-            ray.init(
-                address="local",
-                _temp_dir=folder,
-                include_dashboard=False,
-                object_store_memory=100 * 2**20,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-                num_cpus=2,
-            )
-        yield
-    finally:
-        ray.shutdown()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def floors_and_peers() -> list[workloads.Contestant]:
@@ -66,31 +28,12 @@ def floors_and_peers() -> list[workloads.Contestant]:
         baselines.WireFloor("wire floor again"),
         baselines.RayFloor(),
         relay.Relay(),
-        redis_servers.OneDictActor(),
-        redis_servers.ThreeDictActors(),
+        dict_actors.OneDictActor(),
+        dict_actors.ThreeDictActors(),
         redis_servers.Redis(),
         redis_servers.RedisHiredis(),
         redis_servers.RedisPipelined(),
     ]
-
-
-async def start_all(
-    contestants: Sequence[workloads.Contestant],
-    space: workloads.Keyspace,
-    closing: contextlib.AsyncExitStack,
-) -> tuple[list[workloads.Contestant], list[str]]:
-    """Start and preload the contestants. Return (those started, a message per skipped one)."""
-    started, skipped = [], []
-    for contestant in contestants:
-        try:
-            await contestant.start()
-        except workloads.Missing as missing:
-            skipped.append(f"{contestant.name} skipped: {missing}")
-            continue
-        closing.push_async_callback(contestant.close)
-        await workloads.load_and_check(contestant, space)
-        started.append(contestant)
-    return started, skipped
 
 
 async def run(
@@ -107,59 +50,6 @@ async def run(
     return report.ordered(lines, [w.name for w in chosen], [c.name for c in started]), skipped
 
 
-def wanted(name: str, parts: Sequence[str]) -> bool:
-    """Return whether `name` matches any filter, or there are no filters.
-
-    A filter matches a substring of the name, or the whole name if it is written as `=NAME`.
-    """
-    return not parts or any(
-        name == part[1:] if part.startswith("=") else part in name for part in parts
-    )
-
-
-def say(words: str) -> None:
-    print(words, file=sys.stderr, flush=True)
-
-
-def machine() -> dict[str, Any]:
-    names = ("ray", "uvloop", "msgpack", "redis", "hiredis")
-    versions = {}
-    for name in names:
-        with contextlib.suppress(metadata.PackageNotFoundError):
-            versions[name] = metadata.version(name)
-    return {
-        "when": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        "python": platform.python_version(),
-        "kernel": platform.release(),
-        "cpus": os.cpu_count(),
-        "load_before": os.getloadavg()[0],
-        "versions": versions,
-    }
-
-
-def options_of(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compare the latency and throughput of stores.")
-    parser.add_argument("--rounds", type=int, default=5, help="number of rounds (default 5)")
-    parser.add_argument(
-        "--seconds", type=float, default=0.4, help="time limit per measurement (default 0.4)"
-    )
-    parser.add_argument(
-        "--only",
-        action="append",
-        default=[],
-        help="run only stores whose name contains this text (=NAME for an exact match); repeatable",
-    )
-    parser.add_argument(
-        "--workload",
-        action="append",
-        default=[],
-        help="run only workloads whose name contains this text; repeatable",
-    )
-    parser.add_argument("--value-bytes", type=int, default=workloads.VALUE_BYTES)
-    parser.add_argument("--json", type=Path, metavar="PATH", help="also save the results as JSON")
-    return parser.parse_args(argv)
-
-
 def main(
     argv: Sequence[str] | None = None, extra: Sequence[workloads.Contestant] = ()
 ) -> list[dict[str, Any]]:
@@ -172,24 +62,6 @@ def main(
         if contestant.name == BASELINE or wanted(contestant.name, options.only)
     ]
     return told(run(chosen, options), options, BASELINE)
-
-
-def told(
-    running: Coroutine[Any, Any, tuple[list[dict[str, Any]], list[str]]],
-    options: argparse.Namespace,
-    baseline: str,
-) -> list[dict[str, Any]]:
-    """Await the benchmark on a private Ray cluster, then print, save and return its results."""
-    facts = machine()
-    with own_ray():
-        lines, notes = uvloop.run(running)
-    facts |= {"load_after": os.getloadavg()[0], "notes": notes}
-    facts["settings"] = {name: str(value) for name, value in vars(options).items()}
-    loads = f"load average {facts['load_before']:.1f} before, {facts['load_after']:.1f} after"
-    report.show(lines, baseline, [f"{facts['cpus']} CPUs, {loads}", *notes])
-    if options.json:
-        report.save(options.json, lines, facts)
-    return lines
 
 
 def stores() -> list[Store]:

@@ -32,10 +32,11 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.harness import report, workloads
-from benchmarks.harness.child_nodes import Alone, load, resident_bytes
+from benchmarks.harness.child_nodes import Alone, load
+from benchmarks.harness.comparison import machine, say
+from benchmarks.harness.processes import resident_bytes
 from benchmarks.harness.report import Round, number
 from benchmarks.harness.workloads import Keyspace, Workload
-from benchmarks.questions.speed_beside_peers import machine
 from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
 from dynamo_ray.core.exact import ballots, content
 from dynamo_ray.core.membership.ring import partition_of
@@ -56,10 +57,6 @@ PARTITIONS, VALUE_BYTES, KEY_BYTES = 256, 100, 16
 LEVELS = ("memory", "written", "synced")
 QUIET, AGAIN, BUSY = "quiet", "quiet again", "beside a snapshot"
 Rows = list[dict[str, Any]]
-
-
-def _say(message: str) -> None:
-    print(message, file=sys.stderr, flush=True)
 
 
 def in_a_process(function: Callable[..., Any], *given: Any) -> Any:
@@ -297,7 +294,7 @@ async def snapshot(options: argparse.Namespace) -> tuple[Rows, list[dict[str, An
         gc.freeze()
         taken.append({"beside": "nothing", **await node.ask("snapshot")})
         for turn in range(options.rounds):
-            _say(f"snapshot: round {turn + 1} of {options.rounds}")
+            say(f"snapshot: round {turn + 1} of {options.rounds}")
             for work in BESIDE:
                 states = [QUIET, AGAIN, BUSY]
                 for state in [*states[turn % 3 :], *states[: turn % 3]]:
@@ -358,7 +355,7 @@ def recovery(options: argparse.Namespace) -> Rows:
     """Measure recovery speed in records per second, compared with a plain pyarrow read."""
     with a_folder() as folder:
         for kind, how in KINDS.items():
-            _say(f"recovery: writing {kind}")
+            say(f"recovery: writing {kind}")
             in_a_process(_fill_kind, folder / kind, options.recovery_keys, how)
         return list(in_a_process(_recovery, folder, options.recovery_keys, options.rounds))
 
@@ -370,7 +367,7 @@ def _fill_kind(folder: Path, count: int, how: dict[str, Any]) -> None:
 def _recovery(folder: Path, count: int, rounds: int) -> Rows:
     found: dict[str, list[tuple[float, float]]] = {}
     for turn in range(rounds):
-        _say(f"recovery: round {turn + 1} of {rounds}")
+        say(f"recovery: round {turn + 1} of {rounds}")
         for kind in KINDS:
             found.setdefault(kind, []).append(_timed(count, lambda: _recovered(folder / kind)))  # noqa: B023
             if kind == "snapshot":
@@ -432,7 +429,7 @@ async def durability(options: argparse.Namespace) -> list[dict[str, Any]]:
             await node.start()
             await load(node, space)
         results = await workloads.compare(
-            nodes, DURABLE, space, rounds=options.rounds, seconds=options.seconds, say=_say
+            nodes, DURABLE, space, rounds=options.rounds, seconds=options.seconds, say=say
         )
     finally:
         for node in nodes:
@@ -517,7 +514,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Any]:
     facts: dict[str, Any] = {**machine(), "settings": {k: str(v) for k, v in vars(options).items()}}
     console = Console(width=report.TABLE_WIDTH)
     for part in options.part:
-        _say(f"{part} …")
+        say(f"{part} …")
         work = globals()[part](options)
         found = uvloop.run(work) if asyncio.iscoroutine(work) else work
         plain, lines = found if isinstance(found, tuple) else (found, [])

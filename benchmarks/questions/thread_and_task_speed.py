@@ -24,9 +24,9 @@ from typing import Any
 import ray
 
 import dynamo_ray
+from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.workloads import VALUE_BYTES, Missing
-from benchmarks.peers import redis_servers
-from benchmarks.questions.speed_beside_peers import own_ray
+from benchmarks.peers import dict_actors, redis_servers
 
 NAME, KEY, VALUE = "bench-callers", b"key", bytes(VALUE_BYTES)
 KEYS_PER_THREAD = 100
@@ -122,7 +122,7 @@ def compare_threads(client: dynamo_ray.Client, options: argparse.Namespace) -> N
 
 
 def compare_tasks(client: dynamo_ray.Client, options: argparse.Namespace) -> None:
-    table = ray.remote(redis_servers.DictActor).options(**redis_servers.ACTOR).remote()
+    table = ray.remote(dict_actors.DictActor).options(**dict_actors.ACTOR).remote()
     ray.get(table.put.remote(KEY, VALUE))
     client.put(KEY, VALUE)
     tasks: dict[str, tuple[Any, ...]] = {

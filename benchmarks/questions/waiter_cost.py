@@ -19,7 +19,8 @@ from statistics import median, quantiles
 from time import perf_counter, process_time
 from typing import Any
 
-from benchmarks.harness.child_nodes import SERVE, Apart, resident_bytes, run_members, serve
+from benchmarks.harness.child_nodes import SERVE, Apart, run_members, serve
+from benchmarks.harness.processes import resident_bytes
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import DynamoError

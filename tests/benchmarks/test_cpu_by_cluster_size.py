@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from benchmarks.questions.cpu_by_cluster_size import Taken, told
-from benchmarks.questions.cpu_per_operation import Case
+from benchmarks.harness.cpu_cases import Case
+from benchmarks.harness.timed_cluster import Taken
+from benchmarks.questions.cpu_by_cluster_size import told
 
 
 def test_cpu_time_of_an_idle_cluster_is_subtracted_from_the_measurement() -> None:

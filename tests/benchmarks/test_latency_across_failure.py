@@ -15,14 +15,14 @@ import pytest
 
 from benchmarks.harness import schedule
 from benchmarks.harness.processes import family
+from benchmarks.harness.retries import until
 from benchmarks.harness.schedule import Run, count_siblings, run_schedule
-from benchmarks.harness.scheduled_stores import dynamo_in
 from benchmarks.harness.workloads import Missing
-from benchmarks.peers.redis_servers import require_redis, until
+from benchmarks.peers.redis_servers import require_redis
 from benchmarks.questions.latency_across_failure import pauser
 from benchmarks.questions.latency_across_failure.__main__ import selected
+from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
 from benchmarks.questions.latency_across_failure.etcd import running_etcd
-from benchmarks.questions.latency_across_failure.exact import exact_keys_in
 from benchmarks.questions.latency_across_failure.faults import (
     HUNG,
     KILLED,

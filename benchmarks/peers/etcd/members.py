@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
+from benchmarks.harness.processes import end_with_parent, free_port
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers.etcd.client import Client
-from benchmarks.peers.redis_servers import end_with_parent, free_port
 
 HOST, MEMBERS = "127.0.0.1", 3
 POLL_S, ANSWER_S, ELECTION_S = 0.01, 2.0, 30.0

@@ -60,7 +60,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
     with ExitStack() as stack:
         pythons = filter(None, (sys.executable, options.against))
-        workers = [stack.enter_context(worker_of(python)) for python in pythons]
+        workers = [
+            stack.enter_context(worker_of(python, f"{__package__}.worker")) for python in pythons
+        ]
         for name, ask in zip(("this", "the other"), workers, strict=False):
             print(f"{name} checkout: {ask('location')}")
         for name in options.sections or SECTIONS:

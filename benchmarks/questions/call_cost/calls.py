@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE_BYTES
+from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE, VALUE_BYTES, key_of
 from dynamo_ray import last_write_wins
 
 try:
@@ -16,7 +16,6 @@ try:
 except ImportError:  # an earlier checkout is being measured
     from dynamo_ray.core.crdt.policy import FOLD_PERIOD as COMPACTION_PERIOD
 
-VALUE = bytes(VALUE_BYTES)
 LIFETIME_S = 3600
 ZIPF_WEIGHTS = list(itertools.accumulate(rank**-0.99 for rank in range(1, KEYS + 1)))
 
@@ -136,11 +135,6 @@ async def _get_many(client: Any, keys: list[bytes]) -> Prepared:
 
 def _batch() -> list[bytes]:
     return [key_of(b"key", number) for number in random.sample(range(KEYS), KEYS_PER_CALL)]
-
-
-def key_of(prefix: bytes, number: int) -> bytes:
-    """Return a key of 16 bytes, for a prefix of three."""
-    return b"%s-%012d" % (prefix, number)
 
 
 def _large(name: str, prefix: bytes, size: int) -> dict[str, Call]:

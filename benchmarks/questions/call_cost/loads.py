@@ -13,7 +13,8 @@ from time import perf_counter
 from typing import Any, NamedTuple
 
 from benchmarks.harness.processes import taken_s
-from benchmarks.questions.call_cost.calls import CALLS, Prepared, Step, key_of
+from benchmarks.harness.workloads import key_of
+from benchmarks.questions.call_cost.calls import CALLS, Prepared, Step
 from benchmarks.questions.call_cost.sections import ALONE, IN_FLIGHT, TASKS, THREADS, Case
 from dynamo_ray import DynamoError
 

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+from benchmarks.harness.member_metrics import metrics_of
 from benchmarks.harness.workloads import SETTLE_S
 from benchmarks.questions.call_cost.loads import prepare_chunk, run_chunk
 from benchmarks.questions.call_cost.sections import Case
-from dynamo_ray.cluster.connecting import credentials_of, parse_address
-from dynamo_ray.core.messages.kinds import STATUS
-from dynamo_ray.wire.handshake_protocol import connect
 
-ANSWER_S = 10.0
 NODE_KINDS = ("mint", "merge", "fetch", "operate", "vote")
 # The metric that counts the fast path's work, and the one that counts all.
 OF_COORDINATORS = "dynamo_fast_path_operations_total", "dynamo_operations_total"
@@ -44,13 +40,3 @@ async def _counts(members: Sequence[str], token: str) -> Counter[str]:
         for kind, (_, *buckets) in metrics.get(OF_NODES[1], ()):
             counts[OF_NODES[1]] += sum(buckets) if kind in NODE_KINDS else 0
     return counts
-
-
-async def metrics_of(address: str, token: str) -> dict[str, Any]:
-    """Return the metrics of the member at `address`, by name."""
-    connection = await connect(*parse_address(address), credentials_of(token))
-    try:
-        _, fields = await connection.request(STATUS, (), ANSWER_S)
-    finally:
-        connection.close()
-    return dict(json.loads(fields[0])["metrics"])

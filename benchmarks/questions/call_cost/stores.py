@@ -15,8 +15,9 @@ import ray
 
 import dynamo_ray
 from benchmarks.harness.processes import family
+from benchmarks.harness.workloads import key_of
 from benchmarks.peers.redis_servers import RedisHiredis
-from benchmarks.questions.call_cost.calls import Awaited, Call, key_of
+from benchmarks.questions.call_cost.calls import Awaited, Call
 from benchmarks.questions.call_cost.sections import BLOCKING, THREADS, Case, Setup
 from benchmarks.questions.call_cost.shares import fast_shares
 from dynamo_ray.actors import fleet

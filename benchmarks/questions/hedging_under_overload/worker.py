@@ -20,15 +20,13 @@ from pathlib import Path
 from time import perf_counter
 
 import dynamo_ray
+from benchmarks.harness.member_metrics import metrics_of
+from benchmarks.harness.processes import end_with_parent
 from benchmarks.harness.ray_cluster import five_nodes, own_ray
-from benchmarks.harness.schedule import run_schedule
-from benchmarks.harness.scheduled_stores import Dynamo
-from benchmarks.peers.redis_servers import end_with_parent
-from benchmarks.questions.call_cost.calls import VALUE, key_of
-from benchmarks.questions.call_cost.shares import metrics_of
+from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, run_schedule
+from benchmarks.harness.scheduled_stores import Dynamo, ExactKeys
+from benchmarks.harness.workloads import VALUE, key_of
 from benchmarks.questions.hedging_under_overload.loads import Load, Turn, run_client
-from benchmarks.questions.latency_across_failure.exact import ExactKeys
-from benchmarks.questions.latency_across_failure.rounds import EXACT_PERIOD_S, PERIOD_S
 
 PROCESSES = 2 * (os.cpu_count() or 1)  # of clients, and of hogs
 CONNECT_S, AFTERWARDS_S, FINISH_S = 0.3, 1.0, 120.0

@@ -20,12 +20,11 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.harness.ray_cluster import own_ray
-from benchmarks.harness.scheduled_stores import dynamo_in
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers.etcd.members import require_etcd
 from benchmarks.peers.redis_servers import require_redis
+from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
 from benchmarks.questions.latency_across_failure.etcd import running_etcd
-from benchmarks.questions.latency_across_failure.exact import exact_keys_in
 from benchmarks.questions.latency_across_failure.faults import (
     HUNG,
     KILLED,

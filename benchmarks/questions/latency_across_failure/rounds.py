@@ -9,17 +9,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 from time import perf_counter
 
-from benchmarks.harness.schedule import Run, count_siblings, run_schedule
+from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, Run, count_siblings, run_schedule
 from benchmarks.harness.scheduled_stores import Dynamo
-from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL
-from benchmarks.questions.call_cost.calls import VALUE, key_of
+from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE, key_of
 from benchmarks.questions.latency_across_failure.etcd import Etcd
 from benchmarks.questions.latency_across_failure.faults import KILLED, Fault, killing, stopping
 from benchmarks.questions.latency_across_failure.sentinel import WatchedRedis
 from benchmarks.questions.latency_across_failure.table import Results
 
-PERIOD_S = 0.002  # for a get and a put
-EXACT_PERIOD_S = 0.01  # leaves time for fsync
 WARM_UP_S = 0.5
 BATCHES = 30
 

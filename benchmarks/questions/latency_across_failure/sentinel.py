@@ -7,14 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from benchmarks.harness.processes import free_port
+from benchmarks.harness.retries import until
 from benchmarks.harness.schedule import RECOVER_S
-from benchmarks.peers.redis_servers import (
-    RedisServers,
-    free_port,
-    require_redis,
-    until,
-    wait_for_replicas,
-)
+from benchmarks.peers.redis_servers import RedisServers, require_redis, wait_for_replicas
 from dynamo_ray.core.settings import Times
 
 HOST, SERVICE = "127.0.0.1", "benchmark"

@@ -12,19 +12,17 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from benchmarks.harness.arguments import count
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.questions.recovery_time.keyspace import redis_fill_s
 from benchmarks.questions.recovery_time.steps import Recoveries
 from benchmarks.questions.recovery_time.table import HEAD, Stopwatch
-from benchmarks.questions.session_memory.__main__ import positive
 
 
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--keys", type=positive, default=1_000_000)
-    parser.add_argument(
-        "--pairs", type=positive, help="a client's gets and puts a second meanwhile"
-    )
+    parser.add_argument("--keys", type=count, default=1_000_000)
+    parser.add_argument("--pairs", type=count, help="a client's gets and puts a second meanwhile")
     parser.add_argument("--exact", action="store_true", help="use exact keys")
     options = parser.parse_args(argv)
     redis_s = redis_fill_s(options.keys)

@@ -9,7 +9,9 @@ from random import Random
 from statistics import median
 from typing import Any
 
-from benchmarks.peers.redis_servers import RedisServers, free_port, require_redis, until
+from benchmarks.harness.processes import free_port
+from benchmarks.harness.retries import until
+from benchmarks.peers.redis_servers import RedisServers, require_redis
 
 BATCH_KEYS, VALUE_BYTES = 2000, 200
 LIMIT_S = 1800

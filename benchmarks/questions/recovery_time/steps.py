@@ -12,12 +12,11 @@ from functools import partial
 from pathlib import Path
 
 import dynamo_ray
-from benchmarks.harness.child_nodes import resident_bytes
-from benchmarks.peers.redis_servers import until
+from benchmarks.harness.processes import resident_bytes
+from benchmarks.harness.retries import patiently, until
 from benchmarks.questions.recovery_time.client import KEYS, steady_client
 from benchmarks.questions.recovery_time.keyspace import BATCH_KEYS, LIMIT_S, batches
 from benchmarks.questions.recovery_time.table import Stopwatch
-from benchmarks.questions.session_memory.workload import patiently
 from dynamo_ray.admin.status import NodeStatus, Status
 
 VICTIM = "n2"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.harness.child_nodes import resident_bytes
+from benchmarks.harness.processes import resident_bytes
 from benchmarks.questions.recovery_time.client import Pairs, SteadyClient
 
 HEAD = """\

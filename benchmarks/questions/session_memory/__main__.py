@@ -17,11 +17,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import dynamo_ray
+from benchmarks.harness.arguments import count
 from benchmarks.harness.ray_cluster import own_ray
+from benchmarks.harness.retries import patiently
 from benchmarks.questions.session_memory import freeing, removal, restarts
 from benchmarks.questions.session_memory.memory import MemoryRun, Record, one_redis
 from benchmarks.questions.session_memory.picture import svg_of
-from benchmarks.questions.session_memory.workload import patiently
 
 # The help of each workload, and its default duration and lifetime in seconds.
 WORKLOADS = {
@@ -84,34 +85,28 @@ def draw(options: argparse.Namespace) -> None:
     print(record.summary())
 
 
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return int(text)
-
-
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     sections = parser.add_subparsers(dest="section", required=True)
     for name, (text, seconds, life_s) in WORKLOADS.items():
         one = sections.add_parser(name, help=text)
-        one.add_argument("--seconds", type=positive, default=seconds, help="run time")
-        one.add_argument("--life", type=positive, default=life_s, help="a session's seconds")
-        one.add_argument("--rate", type=positive, default=1000, help="new sessions a second")
+        one.add_argument("--seconds", type=count, default=seconds, help="run time")
+        one.add_argument("--life", type=count, default=life_s, help="a session's seconds")
+        one.add_argument("--rate", type=count, default=1000, help="new sessions a second")
         one.add_argument("--json", type=Path, help="save the samples here, after each one")
         one.add_argument("--svg", type=Path, help="draw the samples here, after each one")
         one.set_defaults(run=measure_memory)
     one = sections.add_parser("removal", help="keys removed and written a second, at full speed")
-    one.add_argument("--seconds", type=positive, default=360, help="time of each of the two runs")
+    one.add_argument("--seconds", type=count, default=360, help="time of each of the two runs")
     one.set_defaults(run=measure_removal)
     one = sections.add_parser("freeing", help="a node's memory after a mass delete")
-    one.add_argument("--size", type=positive, default=200, help="bytes of a value")
+    one.add_argument("--size", type=count, default=200, help="bytes of a value")
     one.add_argument("--exact", action="store_true", help="use exact keys")
-    one.add_argument("--seconds", type=positive, default=360, help="time after the delete")
+    one.add_argument("--seconds", type=count, default=360, help="time after the delete")
     one.set_defaults(run=measure_freeing)
     one = sections.add_parser("restarts", help="a key's size after restarts, in the simulator")
-    one.add_argument("--count", type=positive, default=100, help="number of restarts")
-    one.add_argument("--rest", type=positive, default=300, help="seconds between the key's puts")
+    one.add_argument("--count", type=count, default=100, help="number of restarts")
+    one.add_argument("--rest", type=count, default=300, help="seconds between the key's puts")
     one.set_defaults(run=measure_restarts)
     one = sections.add_parser("draw", help="draw and summarise saved samples")
     one.add_argument("json", type=Path)

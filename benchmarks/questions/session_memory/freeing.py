@@ -8,9 +8,9 @@ from functools import partial
 from statistics import mean
 
 import dynamo_ray
-from benchmarks.harness.child_nodes import resident_bytes
+from benchmarks.harness.processes import resident_bytes
+from benchmarks.harness.retries import patiently
 from benchmarks.questions.session_memory.memory import answering_nodes
-from benchmarks.questions.session_memory.workload import patiently
 
 LOADED_BYTES, BATCH_BYTES, SAMPLES = 100_000_000, 500_000, 10
 KEY_BYTES = 100  # about what a key takes beside its value

@@ -16,15 +16,10 @@ from statistics import mean
 from typing import Any
 
 import dynamo_ray
-from benchmarks.harness.child_nodes import resident_bytes
-from benchmarks.peers.redis_servers import RedisServers, free_port, require_redis, until
-from benchmarks.questions.session_memory.workload import (
-    MIXES,
-    PATIENCE_S,
-    Cohort,
-    Sessions,
-    patiently,
-)
+from benchmarks.harness.processes import free_port, resident_bytes
+from benchmarks.harness.retries import PATIENCE_S, patiently, until
+from benchmarks.peers.redis_servers import RedisServers, require_redis
+from benchmarks.questions.session_memory.workload import MIXES, Cohort, Sessions
 
 REDIS = "Redis"
 SAMPLES, MIN_INTERVAL_S = 240, 5

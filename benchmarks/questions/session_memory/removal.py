@@ -8,8 +8,8 @@ from functools import partial
 from typing import NamedTuple
 
 import dynamo_ray
+from benchmarks.harness.retries import patiently
 from benchmarks.questions.session_memory.memory import answering_nodes
-from benchmarks.questions.session_memory.workload import patiently
 
 BATCH_KEYS, SAMPLES = 5000, 12
 VALUE = bytes(16)  # minutes of writes at full speed must fit in memory

@@ -9,13 +9,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import dynamo_ray
+from benchmarks.harness.retries import patiently
 
-T = TypeVar("T")
 VALUE_BYTES = 200
-PATIENCE_S, RETRY_S = 600.0, 0.5
 MARGIN_S = 1.0  # this close to its expiry, a session may be present or absent
 SET_ALL = "for _, key in ipairs(KEYS) do redis.call('SET', key, unpack(ARGV)) end"
 
@@ -56,19 +55,6 @@ class Cohort:
         if began >= self.dead_from:
             return "back"
         return "" if set(values) == {self.value} else "outdated"
-
-
-def patiently(call: Callable[[], T]) -> T:
-    """Repeat a call while it fails for a reason that may pass, as on a busy machine."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            return call()
-        except dynamo_ray.DynamoError as error:
-            may_pass = error.retryable or isinstance(error, dynamo_ray.ClusterNotFoundError)
-            if not may_pass or time.monotonic() > deadline:
-                raise
-        time.sleep(RETRY_S)
 
 
 class Sessions:

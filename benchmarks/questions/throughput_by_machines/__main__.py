@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+from benchmarks.harness.arguments import count
 from benchmarks.questions.throughput_by_machines.clients import clients
 from benchmarks.questions.throughput_by_machines.fitting import fit_prices
 from benchmarks.questions.throughput_by_machines.large import large
@@ -93,12 +94,6 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     if options.svg and "curve" not in options.sections:
         parser.error("--svg draws the section curve; add that section")
     return options
-
-
-def count(text: str, least: int = 1) -> int:
-    if int(text) < least:
-        raise argparse.ArgumentTypeError(f"{text} is too few; give at least {least}")
-    return int(text)
 
 
 def sizes(text: str) -> list[int]:

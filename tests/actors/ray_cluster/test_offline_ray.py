@@ -74,9 +74,7 @@ LAUNCH = (
     "head = local_ray.launch(); stack.callback(local_ray.end, head); local_ray.use(head);"
     " from dynamo_ray.actors.ray_cluster.attaching import attach_ray; attach_ray()"
 )
-BENCHMARK = (
-    "from benchmarks.questions.speed_beside_peers import own_ray; stack.enter_context(own_ray())"
-)
+BENCHMARK = "from benchmarks.harness.ray_cluster import own_ray; stack.enter_context(own_ray())"
 STARTS = [
     pytest.param("local_ray.start_here()", id="in this process"),
     pytest.param(LAUNCH, id="in the background"),
