@@ -138,7 +138,7 @@ def rounds_until_all_know(count: int, seed: int) -> int:
 @pytest.mark.extended
 @pytest.mark.parametrize("count", [10, 100, 400])
 def test_change_reaches_all_members_in_logarithmic_rounds(count: int) -> None:
-    """benchmarks/gossip.py measures the same growth in more detail."""
+    """The benchmark gossip_rounds measures the same growth in more detail."""
     assert max(rounds_until_all_know(count, seed) for seed in range(5)) <= count.bit_length()
 
 
