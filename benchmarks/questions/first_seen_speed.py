@@ -102,6 +102,7 @@ async def compare(contestants: dict[str, Contestant], seconds: float, rounds: in
 
 
 async def run(seconds: float, rounds: int, preload: int) -> None:
+    preload -= preload % 10_000  # only whole batches are loaded
     store = Store(CLUSTER)
     await store.start()
     try:
