@@ -228,7 +228,8 @@ class Cluster:
     def tick(self) -> None:
         self.server.on_tick()
         if self.server._fast_path is not None:
-            self.server._fast_path._late._on_timer(self.clock.now)
+            self.server._fast_path._late._due = self.clock.now
+            self.server._fast_path._late._on_timer()
         self.server.ordinary._wake()
         self.gather_all()
 
