@@ -93,9 +93,9 @@ docs: setup
 	@$(run) docs.generate_api
 
 bench: setup
-	@$(run) benchmarks.failover
-	@$(run) benchmarks
-	@$(run) benchmarks.exact
+	@$(run) benchmarks latency_across_failure
+	@$(run) benchmarks speed_beside_peers
+	@$(run) benchmarks exact_key_speed
 
 chaos: setup
 	@$(run) pytest tests/system/chaos --chaos-json build/chaos.json

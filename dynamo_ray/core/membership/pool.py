@@ -50,7 +50,7 @@ def pool_names(count: int) -> tuple[str, ...]:
 def pool_size(nodes: int) -> int:
     """Return the number of coordinators for `nodes` nodes on one machine: about half as many."""
     # An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
-    # together (benchmarks/scaling.py).
+    # together (the benchmark cpu_by_cluster_size).
     return max(MIN_POOL, nodes // 2)
 
 

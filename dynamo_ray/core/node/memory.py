@@ -10,7 +10,7 @@ from __future__ import annotations
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.replica.replica import Replica
 
-# Memory overhead per item in bytes, as measured on CPython (benchmarks/storage.py, and tests).
+# Memory overhead per item in bytes, as measured on CPython (the benchmark storage_cost, and tests).
 KEY_OVERHEAD = 140  # in a dict
 PUT_ID_OVERHEAD = 200
 HINT_OVERHEAD = 200
