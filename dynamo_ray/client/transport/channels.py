@@ -209,9 +209,9 @@ class Channels:
     def hedge_after_s(self, channel: Channel) -> float:
         return self._hedging.hedge_after_s(channel)
 
-    def on_answers(self, channel: Channel, count: int, slowest_s: float) -> None:
-        """Record `count` answers to small requests, and the highest of their latencies."""
-        self._hedging.on_answers(channel, count, slowest_s, runtime.monotonic())
+    def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
+        """Record `count` answers to small requests, and the range of their latencies."""
+        self._hedging.on_answers(channel, count, quickest_s, slowest_s, runtime.monotonic())
 
     def on_latency(self, channel: Channel, request: Any, took_s: float) -> None:
         self._hedging.on_answer(channel, request, took_s, runtime.monotonic())

@@ -223,7 +223,7 @@ class SingleRequests:
         count, quickest_s, slowest_s = sender.latencies()
         if count:
             self._traffic.on_latencies(quickest_s, slowest_s)
-            session.channels.on_answers(channel, count, slowest_s)
+            session.channels.on_answers(channel, count, quickest_s, slowest_s)
             self._set_timeouts(sender, channel)
             session.channels.on_operations(count)
         if sender.waiting and sender.sent_at + HEDGE_S <= runtime.monotonic():

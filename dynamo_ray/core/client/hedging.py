@@ -7,6 +7,7 @@ that ping is late too. Times are monotonic, in seconds.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from math import inf
 from typing import Generic, TypeVar
 
 from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
@@ -32,8 +33,7 @@ def small_size(request: ClientRequest) -> int:
 class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._answers = Lateness[C]()
-        self._quickest_s: dict[C, float] = {}
-        self._count = 0
+        self._quickest: dict[C, tuple[float, int]] = {}  # in seconds, and of how many answers
         self._budget = HedgeBudget(BURST)
 
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
@@ -46,10 +46,11 @@ class Hedging(Generic[C]):
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
-        # A ping shares the answers' delays under load, but not their wait for nodes and disks.
+        # A ping shares the answers' delays under load. What even the quickest answer has taken
+        # beyond the distance was a wait for nodes, which a ping does not have.
         distance_s = self._answers.distance_s(coordinator)
-        quickest_s = self._quickest_s.get(coordinator, 0.0) if self._count >= MIN_ANSWERS else 0.0
-        nodes_s = max(0.0, quickest_s - distance_s)
+        quickest_s, count = self._quickest.get(coordinator, (inf, 0))
+        nodes_s = max(0.0, quickest_s - distance_s) if count >= MIN_ANSWERS else 0.0
         return SHARE * (distance_s + max(MIN_LATE_S, self._answers.usual_s - FACTOR * nodes_s))
 
     def slow(self, now: float) -> frozenset[C]:
@@ -57,19 +58,22 @@ class Hedging(Generic[C]):
         self._answers.on_tick(now)
         return self._answers.slow
 
-    def on_answers(self, coordinator: C, count: int, slowest_s: float, now: float) -> None:
+    def on_answers(
+        self, coordinator: C, count: int, quickest_s: float, slowest_s: float, now: float
+    ) -> None:
         self._budget.requests += count
-        self._record(coordinator, slowest_s, now, 0)
+        self._answers.on_answer(coordinator, slowest_s, now)
+        self._note_quickest(coordinator, quickest_s, count)
 
     def on_answer(self, coordinator: C, request: ClientRequest, took_s: float, now: float) -> None:
         self._budget.requests += 1
         if self._answers.may_learn(coordinator, took_s, now) and (size := small_size(request)):
-            self._record(coordinator, took_s, now, size)
+            self._answers.on_answer(coordinator, took_s, now, size)
+            self._note_quickest(coordinator, took_s, 1)
 
-    def _record(self, coordinator: C, took_s: float, now: float, size: int) -> None:
-        self._answers.on_answer(coordinator, took_s, now, size)
-        self._count += 1
-        self._quickest_s[coordinator] = min(took_s, self._quickest_s.get(coordinator, took_s))
+    def _note_quickest(self, coordinator: C, took_s: float, count: int) -> None:
+        quickest_s, before = self._quickest.get(coordinator, (inf, 0))
+        self._quickest[coordinator] = min(quickest_s, took_s), before + count
 
     def on_ping(self, coordinator: C, took_s: float, now: float) -> None:
         self._answers.on_heard(coordinator, now)
@@ -90,4 +94,4 @@ class Hedging(Generic[C]):
     def forget(self, coordinators: Collection[C]) -> None:
         self._answers.forget(coordinators)
         for one in coordinators:
-            self._quickest_s.pop(one, None)
+            self._quickest.pop(one, None)

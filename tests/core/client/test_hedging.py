@@ -10,8 +10,7 @@ def client_at(answer_s=0.001, **distances_s):
     hedging = Hedging()
     for name, distance_s in distances_s.items():
         hedging.on_ping(name, distance_s, 0.0)
-        for _ in range(MIN_ANSWERS):
-            hedging.on_answers(name, 1, distance_s + answer_s, 0.0)
+        hedging.on_answers(name, MIN_ANSWERS, distance_s + answer_s, distance_s + answer_s, 0.0)
     return hedging
 
 
@@ -41,11 +40,11 @@ def test_number_of_hedges_is_limited():
 def test_load_delays_the_hedge_before_any_ping_has_been_late():
     hedging = client_at(a=0.0, b=0.0)
     for name in "ab":
-        hedging.on_answers(name, 1, 0.04, 0.5)
+        hedging.on_answers(name, 1, 0.04, 0.04, 0.5)
     assert hedging.hedge_after_s("a") > 0.05
 
 
 def test_first_slow_answers_are_not_taken_for_distant_nodes():
-    hedging = Hedging()
-    hedging.on_answers("a", 1, 0.04, 0.0)
+    hedging = client_at(0.04, other=0.0)
+    hedging.on_answers("a", 1, 0.04, 0.04, 0.0)
     assert hedging.hedge_after_s("a") > 0.05
