@@ -46,9 +46,11 @@ class Hedging(Generic[C]):
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
+        distance_s = self._answers.distance_s(coordinator)
+        if distance_s and not self._quickest:  # only pings are known, and the first wait was long
+            return SHARE * (FACTOR * distance_s + MIN_LATE_S)
         # A ping shares the answers' delays under load. What even the quickest answer has taken
         # beyond the distance was a wait for nodes, which a ping does not have.
-        distance_s = self._answers.distance_s(coordinator)
         quickest_s, count = self._quickest.get(coordinator, (inf, 0))
         nodes_s = max(0.0, quickest_s - distance_s) if count >= MIN_ANSWERS else 0.0
         return SHARE * (distance_s + max(MIN_LATE_S, self._answers.usual_s - FACTOR * nodes_s))
