@@ -231,6 +231,10 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
 PRELUDE = """
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+/* A CHECK would end the process before the test could show that it detects the mutant. */
+#include "check.h"
+#undef CHECK
+#define CHECK(condition) ((void)0)
 __attribute__((weak, visibility("default"))) long mutant = -1;
 """
 
