@@ -40,9 +40,9 @@ def installed(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Instal
 
 
 @contextmanager
-def started(found: Installed) -> Iterator[Installed]:
+def started(found: Installed, nodes: int = 4) -> Iterator[Installed]:
     folder = str(found.folder / "data")
-    found.dr("start", "carts", "--nodes", "4", "--partitions", "16", "--data-dir", folder)
+    found.dr("start", "carts", "--nodes", str(nodes), "--partitions", "16", "--data-dir", folder)
     try:
         yield found
     finally:
@@ -126,6 +126,24 @@ def test_builds_with_the_same_version_number_are_told_apart_and_upgraded(
         client.exact.put("key", b"value")
         client.exact.renew("key", ttl_s=60)  # needs level 8
     installed.dr("verify")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_no_request_fails_while_three_nodes_are_upgraded(tmp_path: Path) -> None:
+    """Without a stand-in, every quorum needs both of the other nodes."""
+    installed = Installed(tmp_path, COMMITS["0.6.0, level 5"])
+    with started(installed, nodes=3), ExitStack() as stack:
+        clients = []
+        for release, script in (OLD, "working.py"), (NEW, "working.py"), (NEW, "sessions.py"):
+            clients.append(Working(installed, release, release, script))
+            stack.callback(clients[-1].kill)
+        installed.install(NEW)
+        output = installed.dr("upgrade", "--yes")
+        print(output)
+        old, new, checked = [client.end() for client in clients]
+    assert old["failed"] == new["failed"] == [] and checked["added_meanwhile"] > 100
+    assert "no request failed" in output and "requests failed" not in output
 
 
 @pytest.mark.slow
