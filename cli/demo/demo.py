@@ -1,4 +1,4 @@
-"""The `demo` command, which runs a two-minute demonstration on a temporary cluster."""
+"""The `demo` command, which runs a demonstration on a temporary cluster."""
 
 from __future__ import annotations
 
