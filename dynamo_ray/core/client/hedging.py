@@ -34,6 +34,7 @@ class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._answers = Lateness[C]()
         self._quickest: dict[C, tuple[float, int]] = {}  # in seconds, and of how many answers
+        self._has_answers = False
         self._budget = HedgeBudget(BURST)
 
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
@@ -47,7 +48,7 @@ class Hedging(Generic[C]):
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""
         distance_s = self._answers.distance_s(coordinator)
-        if distance_s and not self._quickest:  # only pings are known, and the first wait was long
+        if distance_s and not self._has_answers:  # the wait before the ping was long already
             return SHARE * (FACTOR * distance_s + MIN_LATE_S)
         # A ping shares the answers' delays under load. What even the quickest answer has taken
         # beyond the distance was a wait for nodes, which a ping does not have.
@@ -74,6 +75,7 @@ class Hedging(Generic[C]):
             self._note_quickest(coordinator, took_s, 1)
 
     def _note_quickest(self, coordinator: C, took_s: float, count: int) -> None:
+        self._has_answers = True
         quickest_s, before = self._quickest.get(coordinator, (inf, 0))
         self._quickest[coordinator] = min(quickest_s, took_s), before + count
 

@@ -48,3 +48,13 @@ def test_first_slow_answers_are_not_taken_for_distant_nodes():
     hedging = client_at(0.04, other=0.0)
     hedging.on_answers("a", 1, 0.04, 0.04, 0.0)
     assert hedging.hedge_after_s("a") > 0.05
+
+
+def test_wait_for_a_ping_is_short_only_until_any_coordinator_has_answered():
+    hedging = Hedging()
+    for coordinator in "ab":
+        hedging.on_ping(coordinator, 0.0003, 0)
+    assert hedging.hedge_after_s("b") < MIN_LATE_S
+    hedging.on_answers("a", 50, 0.001, 0.2, 0)
+    hedging.forget(["a"])
+    assert hedging.hedge_after_s("b") > 0.2
