@@ -1,4 +1,4 @@
-"""Runs a benchmark's worker with the dynamo_ray of any installed checkout."""
+"""Runs a benchmark's worker with the dynamo_ray of another installed checkout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures whether the removal of expired linearizable keys keeps up with writes, and its cost.
+"""Measures whether the removal of expired exact keys keeps up with writes, and its cost.
 
     python -m benchmarks expiry_pace [--seconds 240] [--ttl 1 --ttl 30]
 
