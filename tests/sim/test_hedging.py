@@ -186,6 +186,22 @@ def test_nothing_is_hedged_while_all_disks_are_slow(call):
         assert sum(one.speculated for one in speculations(run)) == before < 10
 
 
+@pytest.mark.parametrize("n", [2, 3])
+def test_proposers_of_a_hedged_write_do_not_keep_outbidding_each_other_on_slow_disks(n):
+    sync_s, took_s, hedged = 0.3, [], 0
+    for seed in range(6):
+        with started(seed, nodes=3, n=n, timeout_ms=9000, heartbeat_s=0.5, suspect_s=1.5) as run:
+            for host in run.cluster.nodes:  # after a restart, a write needs both phases
+                host.stop()
+                host.start()
+            run.world.run(3)
+            for host in run.cluster.nodes:
+                host.computer.sync_s = sync_s
+            took_s += Caller(run).time(lambda caller, _: caller.add(KEYS[0]), 3)
+            hedged += sum(one.speculated for one in speculations(run))
+    assert hedged > 6 and max(took_s) < 10 * sync_s
+
+
 @pytest.mark.parametrize(
     "path, put",
     [("inline", Caller.put), ("in Python", Caller.put), ("inline", Caller.overwrite)],

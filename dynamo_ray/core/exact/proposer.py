@@ -75,6 +75,7 @@ class PaxosRound:
     place: KeyRef
     waiting: list[PendingOperation]
     tries: int = 0
+    prepares_ms: tuple[int, int] = (0, 0)  # how long the last two successful prepare phases took
     is_large: bool = False  # a reply with this key's vote was too long, so it ends its request
     results: list[tuple[PendingOperation, Result, int]] = field(default_factory=list)
     applied: list[PendingOperation] = field(default_factory=list)
@@ -83,7 +84,7 @@ class PaxosRound:
     own_accepted: bytes = NO_BALLOT
     own_content: bytes = b""  # with `own_accepted`, this node's register at the start
     # The current phase, which `begin_step` sets.
-    step: PaxosPhase = field(init=False)
+    step: PaxosPhase = PaxosPhase.PAUSED
     acceptor_ids: bytes = b""
     ballot: bytes = NO_BALLOT
     began_ms: int = 0
@@ -391,6 +392,7 @@ class Proposer:
         else:
             assert current.step is PaxosPhase.PREPARING
             current.content = after
+            current.prepares_ms = current.prepares_ms[1], self.now_ms - current.began_ms
             self._accept(current, current.acceptor_ids, current.ballot)
 
     def _prepare(self, current: PaxosRound, ids: bytes) -> None:
@@ -433,6 +435,10 @@ class Proposer:
         max_pause_ms = min(MAX_BACKOFF_MS, BACKOFF_MS << current.tries)
         # Deterministic jitter: different on each node, reproducible in the simulator.
         pause_ms = 1 + crc32(self._me + current.ballot) % max_pause_ms
+        if current.step is PaxosPhase.ACCEPTING:
+            # Leave the other proposer time for both phases, or on slow disks neither would finish.
+            # One slow phase alone may have been a stall.
+            pause_ms += 2 * min(current.prepares_ms)
         current.begin_step(PaxosPhase.PAUSED, b"", NO_BALLOT, self.now_ms)
         self._backoffs[current.place] = self.now_ms + pause_ms
         out.append(Wake(pause_ms))
