@@ -10,10 +10,11 @@ from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Merge, Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.run import run_seed
+from dynamo_ray.sim.run import Run, run_seed
 
 pytestmark = pytest.mark.extended
 
@@ -1113,3 +1114,23 @@ def test_async_logging_violates_no_invariant_after_a_failed_append_a_snapshot_an
         )
         result = run_seed(seed, plan, schedule, ladder=False)
         assert result.ok, result.report()
+
+
+@pytest.mark.parametrize("seed", range(8))  # a lost page is evicted in half of the runs
+def test_write_that_was_recovered_but_never_synced_may_be_lost_at_the_startups_fsync(
+    seed, monkeypatch
+):
+    original = NodeStorage.new_incarnation
+
+    def fail_once(storage, now_ms):
+        if (host := run.cluster.node("n1")).runs == 2 and host.last.storage is storage:
+            host.damage("fsync", "")
+        return original(storage, now_ms)
+
+    monkeypatch.setattr(NodeStorage, "new_incarnation", fail_once)
+    crash = Fault("crash", "n1", for_us=100 * MS, after=("n1", "appended", 2))
+    with Run(seed, replace(DISKS, durability="synced", sync_us=20 * MS), (crash,)) as run:
+        run.begin()
+        run.work()
+        run.heal()
+        assert run.cluster.node("n1").runs > 2 and run.result().wrong == []

@@ -176,13 +176,15 @@ def _observe_logs(patches: Patches, cluster: Hosts) -> None:
         host = _current_node(cluster)
         covered = dict(host.witness.logged)  # appends during the fsync need not become durable
         original(self)
-        host.witness.synced = covered
+        host.witness.synced, witness_of(host).only_cached = covered, {}
         cluster.fire_event(host.name, "synced")
 
     @patches.wrap(NodeStorage, "new_incarnation")
     def new_incarnation(original: Any, self: NodeStorage, now_ms: int) -> Any:
         if incarnation := original(self, now_ms):
-            cluster.fire_event(_current_node(cluster).name, "incarnation")
+            host = _current_node(cluster)
+            witness_of(host).only_cached = {}
+            cluster.fire_event(host.name, "incarnation")
         return incarnation
 
     @patches.wrap(NodeStorage, "begin_level")

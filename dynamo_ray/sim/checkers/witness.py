@@ -61,6 +61,8 @@ class Witness:
         """The state of each key according to the records that were appended to the node's log."""
         self.synced: dict[bytes, bytes] = {}
         """The logged state of each key that the last completed fsync made durable."""
+        self.only_cached: dict[bytes, bytes | None] = {}
+        """The durable states of keys that were recovered unsynced, until the startup's fsync."""
         self.ever_owned: frozenset[int] = frozenset()
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
@@ -105,6 +107,8 @@ class Witness:
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
         self._is_intact = self._is_intact and not power_loss
+        durable = self.synced | self.only_cached
+        self.synced = {key: state for key, state in durable.items() if state is not None}
 
     def on_start(self, server: NodeServer) -> None:
         host = self._host
@@ -123,6 +127,11 @@ class Witness:
             if host.was_closed and not host.was_full:
                 self._check_complete(server.storage.recovery, bool(doubted))
         self._notes, host.was_closed = server.storage.recovery["notes"], False
+        self.only_cached = {
+            key: self.synced.get(key)
+            for key, state in found.items()
+            if state == self.logged.get(key) != self.synced.get(key) and not host.lost_power
+        }
         self.logged, self._hinted = found, hints
         self._check_recovered()
         if host.lost_power:
@@ -148,6 +157,7 @@ class Witness:
         if unnoticed := sorted(self._outdated - host.replica.doubted):
             host.violation("recovery", f"{host.name} serves {unnoticed} from an old disk")
         host.has_old_disk, self._outdated = False, set()
+        self.only_cached = {}
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
         notes = [note for note in recovery["notes"] if note not in self._notes]
