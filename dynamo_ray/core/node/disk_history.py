@@ -111,4 +111,6 @@ class DiskHistory:
         return partitions if ANY_PARTITION in short else partitions & short
 
     def _has_replaced(self, bookmark: Bookmark) -> bool:
-        return self.is_new and bookmark.disk != self.disk
+        # A disk that ran between two runs of this one has replaced it, and not the reverse.
+        is_later = min(self.runs, default=0) < bookmark.run < self.last_run
+        return self.is_new and bookmark.disk != self.disk and not is_later

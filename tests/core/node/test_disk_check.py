@@ -109,3 +109,10 @@ def test_delayed_report_does_not_set_a_bookmark_back() -> None:
     assert seen_after(latest) == latest
     assert seen_after(at(4, run=3, node=B)) == seen_after(at(9, run=2, node=B)) == latest
     assert seen_after(of_new_disk) == of_new_disk  # whose machine's clock is behind
+
+
+def test_new_disk_that_returns_after_its_own_replacement_is_old() -> None:
+    history = DiskHistory(8, True, {10: WHOLE, 30: Extent()})
+    assert history.is_behind(at(1, run=20)) and history.lacking(at(1, run=20), BOTH) == BOTH
+    assert not history.is_behind(at(1, run=5))
+    assert not history.is_behind(at(1, run=40))  # the replaced machine's clock was ahead
