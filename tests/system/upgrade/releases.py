@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import select
 import subprocess
 import sys
@@ -88,14 +89,18 @@ def build_c_library(place: Path) -> None:
     pip would need a package index for its build tools, and would take longer to optimize the code.
     """
     native = place / "archive/dynamo_ray/native"
-    code = "from dynamo_ray.native.sources import print_header; print_header()"
-    header = subprocess.check_output(
-        [sys.executable, "-c", code], cwd=place, env=release(place), timeout=COMMAND_S
-    )
-    (place / "formats.h").write_bytes(header)
     flags = ["-shared", "-fPIC", "-std=c11", "-fwrapv", "-fvisibility=hidden", "-D_GNU_SOURCE"]
     flags += [f"-I{one}" for one in (native, place, sysconfig.get_path("include"))]
-    library = native / f"_compiled{sysconfig.get_config_var('EXT_SUFFIX')}"
+    if "def print_header" in (native / "sources.py").read_text():
+        name, code = "_compiled", "from dynamo_ray.native import sources; sources.print_header()"
+        header = subprocess.check_output(
+            [sys.executable, "-c", code], cwd=place, env=release(place), timeout=COMMAND_S
+        )
+        (place / "formats.h").write_bytes(header)
+    else:  # 0.6.0
+        name, sources = "_lane", runpy.run_path(str(native / "sources.py"))
+        flags.append(f"-DSOURCES={sources['checksum_of'](native)}")
+    library = native / f"{name}{sysconfig.get_config_var('EXT_SUFFIX')}"
     command = [os.environ.get("CC", "cc"), *flags, *native.rglob("*.c"), "-o", library]
     subprocess.run(command, check=True, timeout=COMMAND_S)
 

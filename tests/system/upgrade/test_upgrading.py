@@ -133,6 +133,7 @@ def test_builds_with_the_same_version_number_are_told_apart_and_upgraded(
 def test_no_request_fails_while_three_nodes_are_upgraded(tmp_path: Path) -> None:
     """Without a stand-in, every quorum needs both of the other nodes."""
     installed = Installed(tmp_path, COMMITS["0.6.0, level 5"])
+    build_c_library(tmp_path / OLD)
     with started(installed, nodes=3), ExitStack() as stack:
         clients = []
         for release, script in (OLD, "working.py"), (NEW, "working.py"), (NEW, "sessions.py"):
