@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.profiles.restarts import FREE_RESTARTS, SETTLED_S
 from tests.system.chaos.clusters import ROOT, DrillCluster, environment, parent_of, wait
 from tests.system.chaos.drills import DrillResult, Outside, drill
 from tests.system.chaos.test_members import GAP_S, assert_nothing_failed, assert_writes_went_on
@@ -121,9 +122,11 @@ def _new_by_name(cluster: DrillCluster, home: Path) -> None:
 
 def _place(cluster: DrillCluster, name: str, raylet: int) -> None:
     """Kill a member repeatedly until Ray restarts it under the given raylet."""
-    for _ in range(TRIES):
+    for kills in range(TRIES):
         with suppress(OSError):  # the process has just exited
             if parent_of(cluster.pids()[name]) == raylet:
                 return
+        if kills and not kills % FREE_RESTARTS:  # or the member would back off as in a crash loop
+            time.sleep(SETTLED_S + 1)
         cluster.wait_until_back(cluster.signal(signal.SIGKILL, name))
     pytest.skip(f"Ray did not start {name} on the other Ray node in {TRIES} tries")
