@@ -198,17 +198,13 @@ def environment(ray: dict[str, Any], home: Path) -> dict[str, str]:
 
 
 @contextmanager
-def hurt(
-    folder: Path, name: str, second_raylet: bool = False, **more: Any
-) -> Iterator[DrillCluster]:
+def hurt(folder: Path, name: str, **more: Any) -> Iterator[DrillCluster]:
     """Run five nodes and two coordinators on a new Ray cluster; kill all by pid on exit."""
     home = folder / "home"
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PYTHONPATH", PATH)
         ray = local_ray.launch()
     try:
-        if second_raylet:
-            _join(ray, home)
         options = json.dumps({"nodes": 5, "coordinators": 2, "partitions": 32, **more})
         command = [
             "-m",
@@ -237,32 +233,6 @@ def _started(pid: int) -> str:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
     except OSError:
         return ""
-
-
-def parent_of(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-
-
-def _join(ray: dict[str, Any], home: Path) -> None:
-    """Add a second Ray node by starting another raylet on this machine."""
-    ports = local_ray._free_ports(5)
-    _ran(
-        [
-            *local_ray.RAY_COMMAND,
-            "start",
-            f"--address={ray['address']}",
-            "--node-ip-address=127.0.0.1",
-            f"--node-manager-port={ports[0]}",
-            f"--object-manager-port={ports[1]}",
-            f"--dashboard-agent-listen-port={ports[2]}",
-            f"--dashboard-agent-grpc-port={ports[3]}",
-            f"--runtime-env-agent-port={ports[4]}",
-            f"--object-store-memory={local_ray.OBJECT_STORE_BYTES}",
-            "--disable-usage-stats",
-        ],
-        ray,
-        home,
-    )
 
 
 def _ran(command: list[str], ray: dict[str, Any], home: Path) -> str:

@@ -21,10 +21,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[DrillCluster]:
-    """Five nodes and two coordinators on a new Ray cluster, with the module's `RAYLETS` raylets."""
-    raylets = getattr(request.module, "RAYLETS", 1)
-    with hurt(folder, "chaos", second_raylet=raylets == 2) as started:
+def cluster(folder: Path) -> Iterator[DrillCluster]:
+    """Five nodes and two coordinators on a new Ray cluster."""
+    with hurt(folder, "chaos") as started:
         yield started
 
 

@@ -1,7 +1,6 @@
-"""Chaos drills that kill a raylet and the GCS under load (rule no-central-service).
+"""Chaos drills that kill the GCS under load (rule no-central-service).
 
-Two Ray nodes run on one machine. Ray places actors without a CPU request at random, so each member
-is killed until it lands where the test needs it: n4, n5 and c2 on the second Ray node.
+tests/system/machines kills raylets, because the members of this cluster all run on Ray's head.
 """
 
 from __future__ import annotations
@@ -13,21 +12,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from dynamo_ray.profiles.restarts import FREE_RESTARTS, SETTLED_S
-from tests.system.chaos.clusters import ROOT, DrillCluster, environment, parent_of, wait
+from tests.system.chaos.clusters import ROOT, DrillCluster, environment, wait
 from tests.system.chaos.drills import DrillResult, Outside, drill
-from tests.system.chaos.test_members import GAP_S, assert_nothing_failed, assert_writes_went_on
+from tests.system.chaos.test_members import GAP_S, assert_nothing_failed
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.timeout(400)]
 
-RAYLETS = 2
-ON_SECOND = {"n4", "n5", "c2"}
-TRIES = 15
 BY_NAME = """
 import dynamo_ray
 with dynamo_ray.connect("{name}") as client:
@@ -35,30 +29,6 @@ with dynamo_ray.connect("{name}") as client:
     assert client.get("new:{key}").value == b"by name"
 """
 Keep = Callable[[DrillResult], DrillResult]
-
-
-def test_writes_continue_while_raylet_is_killed(cluster: DrillCluster, keep: Keep) -> None:
-    """The raylet's members die with it, and Ray restarts them on the other one with their data."""
-    first, second = sorted(cluster.ray_pids("raylet"))
-    for name in sorted(cluster.pids()):
-        _place(cluster, name, second if name in ON_SECOND else first)
-    wait(cluster.is_whole, what="a whole cluster")
-    before = cluster.pids()
-    lost = {name: before[name] for name in ON_SECOND}
-    drilled = keep(
-        drill(
-            cluster,
-            "a raylet with two nodes and a coordinator is killed",
-            lambda: os.kill(second, signal.SIGKILL),
-            lambda: cluster.wait_until_back(lost, 90),
-            victims=ON_SECOND,
-        )
-    )
-    assert_writes_went_on(drilled)
-    after = cluster.pids()
-    assert {name: after[name] for name in before.keys() - ON_SECOND} == {
-        name: before[name] for name in before.keys() - ON_SECOND
-    }
 
 
 def test_requests_continue_after_gcs_is_killed(
@@ -118,15 +88,3 @@ def _new_by_name(cluster: DrillCluster, home: Path) -> None:
     code = BY_NAME.format(name=cluster.name, key=time.monotonic_ns())
     command = [sys.executable, "-c", code]
     subprocess.run(command, env=env, cwd=ROOT, check=True, timeout=30)
-
-
-def _place(cluster: DrillCluster, name: str, raylet: int) -> None:
-    """Kill a member repeatedly until Ray restarts it under the given raylet."""
-    for kills in range(TRIES):
-        with suppress(OSError):  # the process has just exited
-            if parent_of(cluster.pids()[name]) == raylet:
-                return
-        if kills and not kills % FREE_RESTARTS:  # or the member would back off as in a crash loop
-            time.sleep(SETTLED_S + 1)
-        cluster.wait_until_back(cluster.signal(signal.SIGKILL, name))
-    pytest.skip(f"Ray did not start {name} on the other Ray node in {TRIES} tries")
