@@ -141,6 +141,8 @@ class History:
     finals: dict[bytes, dict[str, bytes]] = field(default_factory=dict)
     styles: dict[bytes, str] = field(default_factory=dict)
     reaped: dict[bytes, list[ReapEvent]] = field(default_factory=dict)
+    left_behind: dict[bytes, set[Dot]] = field(default_factory=dict)
+    """For each key, the versions on nodes that were removed without a transfer."""
     backups: list[tuple[int, dict[bytes, bytes]]] = field(default_factory=list)
     """When each finished backup began, and its states."""
     has_settled: bool = True

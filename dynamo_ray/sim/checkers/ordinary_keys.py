@@ -320,6 +320,7 @@ def expired_hidden(oracle: Oracle) -> Iterable[str]:
 
 def nothing_revived(oracle: Oracle) -> Iterable[str]:
     """Check rule joint-removal: a deleted value must not return after its tombstone is purged."""
+    degraded = {(read.key, read.invoked) for read in oracle.history.reads if read.degraded}
     for where, key, state, at in _observed_at(oracle.history):
         of = oracle.of(key)
         for reaped in of.reaped:
@@ -335,6 +336,9 @@ def nothing_revived(oracle: Oracle) -> Iterable[str]:
             ]
             if reaped.after is not None:  # the entries that are left still do their work
                 old -= of.covered(decode(reaped.after).clock)
+            # A node that was replaced while cut off answers the coordinators on its side.
+            if (key, at) in degraded:
+                old -= oracle.history.left_behind.get(key, set())
             if back := old.intersection(version.dot for version in versions):
                 writes = sorted(of.mints[dot].write for dot in back)
                 yield f"{where} shows replaced writes {writes} of {key!r} after tombstone removal"

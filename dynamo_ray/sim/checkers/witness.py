@@ -212,6 +212,8 @@ class Witness:
         host = self._host
         host.history.clear_known(host.name)
         for key, state in before.items():
+            left = host.history.left_behind.setdefault(key, set())
+            left.update(one.dot for one in decode(state).versions)
             partition = partition_of(key, host.settings.partitions)
             owners = host.placement.ring.owners(partition)
             others = [one for one in host.cluster.directory.values() if one is not host]

@@ -391,3 +391,16 @@ def test_checker_does_not_expect_garbage_collected_data_to_survive_a_restart() -
     without_one = held({other: 1}, Dot(other, 1))
     assert without_reaped(synced, held({other: 2}, Dot(other, 2))) == without_one
     assert without_reaped(synced, held({b"3" * 30: 1}, Dot(b"3" * 30, 1))) is None
+
+
+@pytest.mark.parametrize("is_degraded", [False, True])
+@pytest.mark.parametrize("is_left_behind", [False, True])
+def test_only_a_degraded_read_may_show_the_old_value_of_a_replaced_node(
+    sound, is_degraded, is_left_behind
+):
+    history = copy.deepcopy(sound)
+    read, old = last_read(history), history.mints[0]
+    history.reaped[read.key] = [ReapEvent(read.invoked - 1, "n1", read.state, None, 0)]
+    read.state, read.degraded = old.after, is_degraded
+    history.left_behind[read.key] = {old.dot} if is_left_behind else set()
+    assert ("nothing_revived" in complaints(history)) != (is_degraded and is_left_behind)
