@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
 from dynamo_ray.codecs.add_ons import SHARED
-from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.duplicate_puts import value_versions, visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     EXPIRY_AT,
@@ -223,8 +223,8 @@ class Found(FoundBase, Generic[V_co]):
 
 
 def _siblings_in(state: bytes | None) -> tuple[Sibling[Any], ...]:
-    versions = () if state is None else decode(state).versions
-    return tuple(Sibling(v.payload, v.wall_ms) for v in versions if v.kind == Kind.VALUE)
+    versions = () if state is None else value_versions(state)
+    return tuple(Sibling(v.payload, v.wall_ms) for v in versions)
 
 
 def state_of(found: Found) -> State:

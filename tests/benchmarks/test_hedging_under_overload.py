@@ -25,7 +25,7 @@ class Scripted:
     """A client whose second key has siblings, and whose third cannot be written."""
 
     async def get(self, key: str) -> SimpleNamespace:
-        return SimpleNamespace(values=[b"v"] * (1 + (key == "a:1")), context=key)
+        return SimpleNamespace(siblings=[b"v"] * (1 + (key == "a:1")), context=key)
 
     async def put(self, key: str, value: bytes, context: str) -> None:
         assert context == key

@@ -53,7 +53,7 @@ class Caller:
 
     async def put(self, key):
         found = await self.worker.client.get(key)
-        assert found.values == self.values.get(key, ())
+        assert tuple(one.value for one in found.siblings) == self.values.get(key, ())
         self.values[key] = (b"%d" % next(self.numbers),)
         await self.worker.client.put(key, *self.values[key], found.context)
 

@@ -72,7 +72,7 @@ async def call(client: Any, name: str, is_exact: bool, until: float, counts: Cou
                 await client.exact.put(key, value)
             else:
                 found = await client.get(key)
-                counts["siblings"] += len(found.values) > 1
+                counts["siblings"] += len(found.siblings) > 1
                 await client.put(key, value, found.context)
             counts["puts"] += 1
         except dynamo_ray.DynamoError:

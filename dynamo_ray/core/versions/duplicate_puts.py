@@ -22,7 +22,9 @@ from functools import reduce
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.version import (
     WRITER_AT,
+    Kind,
     State,
+    Version,
     clock_of,
     decode,
     decode_clock,
@@ -177,6 +179,17 @@ def visible_state(state: bytes, now_ms: int) -> bytes:
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
     return hide_expired(state, now_ms)
+
+
+def value_versions(state: bytes) -> list[Version]:
+    """Return the versions in `state` that hold a value, with only the latest one of each put."""
+    latest: dict[tuple[bytes, bytes], Version] = {}
+    for one in decode(state).versions:
+        if one.kind == Kind.VALUE:
+            put = one.put_id, one.payload
+            if one.wall_ms >= latest.get(put, one).wall_ms:
+                latest[put] = one
+    return list(latest.values())
 
 
 def with_mark(state: bytes, mark: Dot) -> bytes:

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 from dynamo_ray.core.versions.clock import Clock, Dot, join, writer_id
-from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.duplicate_puts import value_versions, visible_state
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
-from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, decode, encode
+from dynamo_ray.core.versions.version import State, Version, clock_of, decode, encode
 
 RESTORER = b"restored"  # in the place of a node's id
 
@@ -25,8 +25,8 @@ def restorer_id(now_ms: int, random: bytes) -> bytes:
 
 def live_versions(state: bytes | None, now_ms: int) -> list[Version]:
     """Return the versions whose values a read at `now_ms` shows, oldest first."""
-    versions = decode(visible_state(state, now_ms)).versions if state else ()
-    return sorted((one for one in versions if one.kind == Kind.VALUE), key=lambda one: one.wall_ms)
+    versions = value_versions(visible_state(state, now_ms)) if state else ()
+    return sorted(versions, key=lambda one: one.wall_ms)
 
 
 def overwriting(

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.client.results import Found
 from dynamo_ray.core.messages.effects import Send
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted
 from dynamo_ray.core.messages.ranges import has_value
@@ -24,6 +25,7 @@ from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import mint, stored_put_id
 from dynamo_ray.core.versions.pruning import idle_writers, without_writers
+from dynamo_ray.core.versions.restoring import live_versions
 from dynamo_ray.core.versions.version import Kind, clock_of, decode
 from tests.core.histories import body, dot, state
 from tests.core.histories import version as plain_version
@@ -60,6 +62,17 @@ def read(held: bytes) -> dict[Dot, bytes]:
     """Return the values that a reader of this state sees, by dot."""
     versions = decode(visible_state(held, NOW_MS)).versions
     return {one.dot: one.payload for one in versions if one.kind == Kind.VALUE}
+
+
+@pytest.mark.parametrize("times", [(5, 9), (9, 5)])
+def test_duplicates_are_one_sibling_for_readers_resolvers_and_restores(times) -> None:
+    twice = [one._replace(wall_ms=at) for one, at in zip((OLD, SAME), times, strict=True)]
+    assert Found(state(*twice), b"", False).siblings == ((b"old", 9),)
+    assert [one.wall_ms for one in live_versions(state(*twice), NOW_MS)] == [9]
+
+    equal = version(dot("c", 1), b"old", b"another put")
+    found = Found(state(*twice, equal, version(dot("d", 1), b"new")), b"", False)
+    assert found.resolved(lambda siblings: b" ".join(x.value for x in siblings)) == b"old old new"
 
 
 # Merging states.
