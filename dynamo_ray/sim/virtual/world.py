@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
+from math import ulp
 from random import Random
 from struct import Struct
 from typing import Any, Protocol, TypeVar
@@ -372,7 +373,11 @@ class Process(asyncio.AbstractEventLoop):
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
         entry = ScheduledCall(self, callback, args, context)
-        return self.world.schedule(when - self.monotonic_offset_s, entry)
+        at = when - self.monotonic_offset_s
+        if at <= self.world.now and when > self.time():
+            # Rounding has lost the delay, and a caller that waits again would stop time for good.
+            at = self.world.now + ulp(max(when, self.world.now))
+        return self.world.schedule(at, entry)
 
     def add_reader(self, fd: int, callback: Callable[[], None]) -> None:
         self._readers[fd] = callback

@@ -173,3 +173,13 @@ def test_killing_a_simulated_process_from_one_of_its_threads_lets_that_thread_fi
     process.run_in_executor(None, fail)
     world.run(1)
     assert events == ["restart scheduled"]
+
+
+def test_timer_advances_the_clock_even_by_less_than_the_rounding_error() -> None:
+    pair, times = Pair(), []
+    pair.world.now, pair.one.monotonic_offset_s = 22631.84411018923, 1772.9009999999998
+    due = 24404.745110189233
+    assert pair.one.time() < due
+    pair.one.call_at(due, lambda: times.append(pair.one.time()))
+    pair.world.run(1)
+    assert times[0] >= due
