@@ -118,15 +118,19 @@ class Compactor:
     def on_request(self, to: ReplyTo, request: ListBallots | SetCutoff) -> list[Effect]:
         acceptor, partition, ids = self._acceptor, request.partition, request.acceptor_ids
         self._is_asked = True
-        has_votes = acceptor.votes_for(partition) and acceptor.voting[partition] == ids
+        has_votes = acceptor.votes_for(partition)
         if not (self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, ids)):
             return [Reply(to, CANNOT_COMPACT)]
+        # This node may have missed an owner's recovery, and no vote tells it in an idle partition.
+        rows = acceptor.merge_acceptor_ids(partition, ids)
         reply: NodeReply
-        if isinstance(request, ListBallots):
-            rows = [] if request.after else acceptor.promise_for_all(partition, request.cutoff)
+        if acceptor.voting.get(partition) != ids:
+            reply = CANNOT_COMPACT
+        elif isinstance(request, ListBallots):
+            rows += [] if request.after else acceptor.promise_for_all(partition, request.cutoff)
             reply = self._page(request)
         else:
-            rows, reply = self._set_cutoff(request), CutoffSet()
+            rows, reply = rows + self._set_cutoff(request), CutoffSet()
         changed = [acceptor.registers.put(rows)] if rows else []
         return [*changed, *acceptor.registers.reply_after_all(to, reply)]
 

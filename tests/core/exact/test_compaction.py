@@ -237,6 +237,23 @@ def test_other_owners_still_compact_tombstones_if_the_disk_of_one_owner_fails(st
     assert {0, 1}.isdisjoint(holders(stage)) and cutoffs(stage) == [0, 1]
 
 
+def test_cutoff_of_an_idle_partition_is_cleared_although_an_owner_missed_a_recovery(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
+    stage = Stage(n=5)
+    stage.go(500)
+    stage.only(0, 1, 2, 3)
+    stage.lose_disk(1)
+    stage.go(1000)
+    compact_now(stage, by=0, without=4)
+    assert cutoffs(stage) == [0, 1, 2, 3]
+    assert stage.nodes[4].owner.acceptor.voting != stage.nodes[0].owner.acceptor.voting
+    stage.only()
+    stage.go(LONG_MS)
+    assert cutoffs(stage) == []
+
+
 def test_failing_compactions_are_retried_with_growing_pauses(stage, monkeypatch) -> None:
     compact_without_n2(stage)  # n2 counts as reachable, but never answers
     begun = []
