@@ -159,7 +159,7 @@ class DurableLog:
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
         self._snapshot_at, self._needs_snapshot = runtime.monotonic(), True
-        return self.store.begin_snapshot()
+        return durably(self.store.begin_snapshot)
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:
         self._covered_to, self._needs_snapshot = taken.position, False

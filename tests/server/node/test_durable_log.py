@@ -87,7 +87,13 @@ def test_full_disk_is_reported_and_the_log_continues_once_there_is_space(machine
 
 
 @pytest.mark.parametrize(
-    ("method", "args"), [("sync", ()), ("new_incarnation", (2000,)), ("proved", (frozenset({0}),))]
+    ("method", "args"),
+    [
+        ("sync", ()),
+        ("begin_snapshot", ()),
+        ("new_incarnation", (2000,)),
+        ("proved", (frozenset({0}),)),
+    ],
 )
 def test_failed_fsync_ends_the_process(machine, method, args):
     machine.log.store.doubt(frozenset({0}))
