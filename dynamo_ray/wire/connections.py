@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from dynamo_ray.native._compiled import InlineConnection
 
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
-MIN_RATE = 0.98  # of the other side's clock, relative to this one's
+# The other side's clock runs at least at this rate, relative to this one's. A kept reading loses
+# the rest at each ping, which must stay well below the few ms that a node has to begin a mint.
+MIN_RATE = 0.999
 MAX_GAIN_S = 0.2  # bounds the error of a clock reading if the other machine was suspended
 
 # Called with (connection, call id, kind, fields). The call id is 0 for a one-way message.

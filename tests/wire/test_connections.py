@@ -506,6 +506,20 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         assert pair.far.remote_ms == 1_001_500, "a ping carries the sender's time"
 
 
+def test_pongs_that_are_read_late_keep_a_short_deadline_in_the_future(on_one_loop, new_pair):
+    @on_one_loop
+    async def _(net: Any) -> None:
+        pair = new_pair()
+        for delay_s in (0, 0.02, 0.02, 0.02):
+            pair.now += 1
+            pair.near.ping()
+            pair.near.flush()
+            pair.far.data_received(pair.near_wire.writes.pop())
+            pair.now += delay_s
+            pair.near.data_received(pair.far_wire.writes.pop())
+            assert 0 < pair.near.remote_expiry(10) - pair.now * 1000 <= 10
+
+
 def test_late_ping_reply_does_not_cause_an_overestimate_of_the_remote_clock(
     on_one_loop: Any, new_pair: Any
 ) -> None:
