@@ -1,10 +1,13 @@
 """Applies the simulator's checkers to the history of real clients and the final state of nodes.
 
 The simulator observes every mint, but here mints must be inferred. The dot of an acknowledged put
-is what its returned context covers beyond the context that it sent (rule minimal-contexts). That is
-one dot, or two if a second owner minted because the first was late. Two writes with the same dot
-are a violation. An unacknowledged put is recognized by its unique value in any state. A version
-that was never observed does not count as minted, and so cannot count as lost.
+is what its returned context covers beyond the context that it sent (rule minimal-contexts). Two
+writes with the same dot are a violation. An unacknowledged put is recognized by its unique value in
+any state. A version that was never observed does not count as minted, and so cannot count as lost.
+
+A context with marks may gain several dots: one from each owner that minted the put, and those of
+the outdated duplicates that the put removed. The values then tell whose each dot is, and
+`contexts_sound` checks that the writer had seen those puts.
 
 `APPLY` lists the checkers that work on such a history. It omits `expired_hidden` and
 `nothing_revived`, because nothing expires or is reaped during a drill.
@@ -16,9 +19,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
-from dynamo_ray.core.versions.duplicate_puts import is_mark
+from dynamo_ray.core.versions.duplicate_puts import is_mark, marked_puts
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import Kind, Version, value_hash
+from dynamo_ray.core.versions.version import Kind, value_hash
 from dynamo_ray.sim.checkers import ordinary_keys
 from dynamo_ray.sim.checkers.history import OK, History, MintEvent, Write, decode
 from dynamo_ray.sim.checkers.ordinary_keys import Oracle, Verdict
@@ -56,37 +59,51 @@ def joined(histories: Sequence[History]) -> History:
 def work_out_mints(history: History) -> None:
     """Infer `history.mints` from contexts and observed versions, in order of invocation."""
     by_dot: dict[tuple[bytes, Dot], int] = {}
-    for write in history.writes:
-        for dot in _own_dots(history, write):
-            first = by_dot.setdefault((write.key, dot), write.number)
-            if first != write.number:
-                text = f"writes {first} and {write.number} of {write.key!r} were both told {dot}"
-                history.violation("dots", write.ended, text)
+    unclear: list[tuple[Write, list[Dot]]] = []
+    for write in sorted(history.writes, key=lambda one: one.invoked):
+        if write.outcome != OK or write.token is None:
+            continue
+        given = decode(write.context[CLOCK_AT:]).clock if write.context else Clock()
+        returned = decode(write.token[CLOCK_AT:]).clock
+        dots = list(_beyond(returned, given))
+        if len(dots) != 1 and marked_puts(returned):
+            unclear.append((write, dots))
+        else:
+            _add_own_dots(history, write, dots, by_dot)
     of_value = {(write.key, write.value): write.number for write in history.writes}
     # A read shows only the hash of a duplicate whose put was overwritten.
     of_hash = {(key, value_hash(value)): n for (key, value), n in of_value.items() if value}
-    for key, version in _shown(history):
-        number = (of_hash if version.kind == Kind.PURGED else of_value).get((key, version.payload))
-        if number is not None:
-            by_dot.setdefault((key, version.dot), number)
+    states: dict[tuple[bytes, Dot], bytes] = {}
+    for key, state in _shown(history):
+        for one in decode(state).versions:
+            number = (of_hash if one.kind == Kind.PURGED else of_value).get((key, one.payload))
+            if number is not None:
+                by_dot.setdefault((key, one.dot), number)
+                states[key, one.dot] = state
+    for write, dots in unclear:
+        if write.number not in (by_dot.get((write.key, dot)) for dot in dots):
+            for dot in dots:
+                by_dot.setdefault((write.key, dot), write.number)
     writes = {write.number: write for write in history.writes}
     for (key, dot), number in sorted(by_dot.items(), key=lambda one: writes[one[1]].invoked):
         write = writes[number]
         context = write.context[CLOCK_AT:] if write.context else CONCURRENT
-        node = dot.writer.hex()
-        history.mints.append(MintEvent(dot, number, key, node, write.invoked, context, None, b""))
+        node, state = dot.writer.hex(), states.get((key, dot), b"")
+        history.mints.append(MintEvent(dot, number, key, node, write.invoked, context, None, state))
 
 
-def _own_dots(history: History, write: Write) -> list[Dot]:
-    """Return the dots minted for an acknowledged write: one, or two if two owners minted it."""
-    if write.outcome != OK or write.token is None:
-        return []
-    given = decode(write.context[CLOCK_AT:]).clock if write.context else Clock()
-    own = list(_beyond(decode(write.token[CLOCK_AT:]).clock, given))
+def _add_own_dots(
+    history: History, write: Write, own: list[Dot], by_dot: dict[tuple[bytes, Dot], int]
+) -> None:
+    """Attribute dots to a write: one, or two if owners of a release without marks minted it."""
     if len({dot.writer for dot in own}) != len(own) or not 1 <= len(own) <= 2:
         text = f"write {write.number} was told {len(own)} dots beyond the context it gave"
         history.violation("contexts", write.ended, text)
-    return own
+    for dot in own:
+        first = by_dot.setdefault((write.key, dot), write.number)
+        if first != write.number:
+            text = f"writes {first} and {write.number} of {write.key!r} were both told {dot}"
+            history.violation("dots", write.ended, text)
 
 
 def _beyond(clock: Clock, given: Clock) -> Iterator[Dot]:
@@ -99,10 +116,7 @@ def _beyond(clock: Clock, given: Clock) -> Iterator[Dot]:
     yield from (dot for dot in clock.beyond if not given.covers(dot))
 
 
-def _shown(history: History) -> Iterable[tuple[bytes, Version]]:
-    for read in history.reads:
-        if read.state is not None:
-            yield from ((read.key, version) for version in decode(read.state).versions)
+def _shown(history: History) -> Iterable[tuple[bytes, bytes]]:
+    yield from ((read.key, read.state) for read in history.reads if read.state is not None)
     for key, copies in history.finals.items():
-        for state in copies.values():
-            yield from ((key, version) for version in decode(state).versions)
+        yield from ((key, state) for state in copies.values())

@@ -1,6 +1,6 @@
 """Tests that the drills' checkers accept a real history and reject a corrupted one.
 
-The history comes from real clients and servers over loopback, with one node killed. Each case
+The history comes from real clients and servers in virtual time, with one node killed. Each case
 alters one detail as a bug would, and expects the responsible checker to report it.
 """
 
@@ -8,17 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import random
 from collections.abc import Callable
+from functools import reduce
 from pathlib import Path
 
 import pytest
 
 from dynamo_ray import CONCURRENT
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.version import purged
+from dynamo_ray.core.versions.clock import Clock
+from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.duplicate_puts import has_marks, mark_of, with_mark
+from dynamo_ray.core.versions.version import encode_clock, purged
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, History, Read, Write, decode
 from tests.core.histories import dot, state, version
-from tests.support.loopback import Loopback, run_for_real, until
+from tests.support.loopback import Loopback, run, until
 from tests.system.chaos import judging
 from tests.system.chaos.drills import SECOND, counted
 from tests.system.chaos.recording import Recorder
@@ -39,18 +44,43 @@ async def recorded(folder: Path) -> History:
             recorder.going = False
 
         await asyncio.gather(working, scenario())
-        keys = {write.key for write in recorder.history.writes}
-        await until(lambda: not cluster.hints() and not cluster.differing(keys), 20)
-        for key in keys:
-            states = cluster.states_of(key).items()
-            recorder.history.finals[key] = {name: one for name, one in states if one is not None}
-            recorder.history.owners[key] = tuple(cluster.owners_of(key))
-    return recorder.history
+        return await with_final_states(recorder.history, cluster, 20)
+
+
+async def recorded_with_hedges(folder: Path, seed: int) -> History:
+    """Return a history in which members' messages are delayed, so that puts are minted twice."""
+    rng = random.Random(seed)
+    async with Loopback(folder, settings=Settings(partitions=8)) as cluster:
+        client, recorder = await cluster.connect(), Recorder("test")
+
+        async def delay() -> None:
+            for _ in range(25):
+                links = cluster._transports(rng.choice([*cluster.coordinators, *cluster.nodes]))
+                paused = rng.sample(links, rng.randint(1, len(links)))
+                for one in paused:
+                    one.pause_reading()
+                await asyncio.sleep(rng.uniform(0.005, 0.06))
+                for one in paused:
+                    one.resume_reading()
+            recorder.going = False
+
+        await asyncio.gather(recorder.run(client, "client", shared=4), delay(), delay())
+        return await with_final_states(recorder.history, cluster, 600)
+
+
+async def with_final_states(history: History, cluster: Loopback, timeout_s: float) -> History:
+    keys = {write.key for write in history.writes}
+    await until(lambda: not cluster.hints() and not cluster.differing(keys), timeout_s)
+    for key in keys:
+        states = cluster.states_of(key).items()
+        history.finals[key] = {name: one for name, one in states if one is not None}
+        history.owners[key] = tuple(cluster.owners_of(key))
+    return history
 
 
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> History:
-    history: History = run_for_real(recorded(tmp_path_factory.mktemp("judging")))
+    history: History = run(recorded(tmp_path_factory.mktemp("judging")))
     return history
 
 
@@ -105,14 +135,19 @@ def give_later_context_to_read(history: History) -> None:
     reads[0].token = reads[-1].token
 
 
+def last_without_marks(history: History) -> Write:
+    own = [w for w in history.writes if w.token and b"|" not in w.value]
+    return [w for w in own if not has_marks(w.token[CLOCK_AT:])][-1]
+
+
 def give_later_context_to_put(history: History) -> None:
-    last = last_of(history, True)
+    last = last_without_marks(history)
     writes = [one for one in history.writes if one.key == last.key and one.outcome == OK]
     writes[0].token = last.token
 
 
 def give_same_context_to_two_puts(history: History) -> None:
-    last = last_of(history, True)
+    last = last_without_marks(history)
     *_, before = (w for w in history.writes if w.key == last.key and w.token and w is not last)
     last.token, last.context = before.token, before.context
 
@@ -168,6 +203,36 @@ def test_altered_history_is_rejected_by_its_checker(
     history = copy.deepcopy(real)
     change(history)
     assert not judging.judged(history)[checker].ok
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(6))
+def test_history_with_hedged_puts_passes_all_checkers(tmp_path, seed) -> None:
+    history = run(recorded_with_hedges(tmp_path, seed))
+    assert [one for one in judging.judged(history).values() if not one.ok] == []
+
+
+@pytest.mark.parametrize(("value", "is_sound"), [(b"1", True), (b"2", False)])
+def test_context_of_a_put_may_gain_a_duplicate_but_no_unseen_put(value, is_sound) -> None:
+    def token(*dots):
+        clock = encode_clock(reduce(Clock.with_dot, dots, Clock()))
+        return bytes(CLOCK_AT) + with_mark(clock, mark_of(b"", b"1" * 16, True))
+
+    first, other, own = dot("a", 1), dot("b", 1), dot("b", 2)
+    history = History()
+    for n, given, returned in (
+        (1, CONCURRENT, token(first)),
+        (2, CONCURRENT, None),
+        (3, token(first), token(first, other, own)),
+    ):
+        write = Write(n, "w", b"k", b"%d" % n, given, b"", 0, 2, False, n, n, UNKNOWN)
+        write.outcome, write.token = OK if returned else UNKNOWN, returned
+        history.writes.append(write)
+    history.reads.append(Read("r", b"k", 2, True, 3, 4, UNKNOWN))
+    history.reads[0].state = state(version(other, value))
+    verdicts = judging.judged(history)
+    assert verdicts["no_breach"].ok and verdicts["contexts_sound"].ok == is_sound
+    assert {one.dot: one.write for one in history.mints} == {first: 1, other: int(value), own: 3}
 
 
 @pytest.mark.parametrize(("shown", "writes"), [(b"v", [7]), (b"never written", [])])
