@@ -19,7 +19,7 @@ Ask = Callable[..., Any]
 
 
 @contextmanager
-def worker_of(python: str, module: str) -> Iterator[Ask]:
+def worker_of(python: str, module: str, *arguments: str) -> Iterator[Ask]:
     """Run a worker with the interpreter `python` for the duration of the block."""
     ours, theirs = multiprocessing.Pipe()
 
@@ -41,7 +41,7 @@ def worker_of(python: str, module: str) -> Iterator[Ask]:
         # The worker must find these benchmarks, but not the dynamo_ray that lies next to them.
         Path(folder, "benchmarks").symlink_to(Path(__file__).resolve().parents[1])
         process = subprocess.Popen(
-            [os.path.abspath(python), "-m", module, str(theirs.fileno())],
+            [os.path.abspath(python), "-m", module, str(theirs.fileno()), *arguments],
             cwd=folder,
             env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
             pass_fds=[theirs.fileno()],

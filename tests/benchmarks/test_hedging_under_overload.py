@@ -63,8 +63,8 @@ def test_table_compares_the_throughput_of_each_round() -> None:
 
 
 @pytest.mark.slow
-def test_worker_saturates_a_real_cluster() -> None:
-    load = Load(False, has_hogs=True)
-    with worker_of(sys.executable, "benchmarks.questions.hedging_under_overload.worker") as ask:
+@pytest.mark.parametrize("load", [Load(False, has_hogs=True), Load(False, in_bursts=True)])
+def test_worker_saturates_a_real_cluster(load) -> None:
+    with worker_of(sys.executable, f"{loads.__package__}.worker", "5") as ask:
         [turn] = measure([ask], [load], rounds=1, seconds=5)[0][load]
     assert turn.counts["puts"] and turn.afterwards.puts_s and not turn.afterwards.lost

@@ -1,9 +1,9 @@
 """Measures what hedging costs on an overloaded machine, where every member looks slow.
 
     python -m benchmarks hedging_under_overload [--against ../other/.venv/bin/python]
-        [--rounds 5] [--seconds 20]
+        [--nodes 5] [--rounds 5] [--seconds 20]
 
-Several client processes saturate five nodes, with and without CPU hogs beside them. Right after
+Several client processes saturate the nodes: steadily, beside CPU hogs, and in bursts. Right after
 each turn, a light load shows whether the latency has recovered. With `--against`, the clusters of
 both checkouts get their load at once. benchmarks/README.md has the method.
 """
@@ -46,6 +46,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
     parser.add_argument("--only", default="", metavar="TEXT", help="the loads that contain it")
+    parser.add_argument("--nodes", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=20, help="length of a turn")
     options = parser.parse_args(argv)
@@ -55,7 +56,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         parser.error(f"--only matches none of these loads: {'; '.join(map(str, LOADS))}")
     with ExitStack() as stack:
         pythons = filter(None, (sys.executable, options.against))
-        workers = [stack.enter_context(worker_of(one, f"{__package__}.worker")) for one in pythons]
+        command = f"{__package__}.worker", str(options.nodes)
+        workers = [stack.enter_context(worker_of(one, *command)) for one in pythons]
         for name, ask in zip(("this", "the other"), workers, strict=False):
             print(f"{name} checkout: {ask()}")
         print("", *table(*measure(workers, loads, options.rounds, options.seconds)), sep="\n")

@@ -17,6 +17,8 @@ from benchmarks.harness.schedule import Run
 from benchmarks.harness.workloads import VALUE_BYTES
 
 CALLERS, KEYS_PER_CALLER = 16, 50  # in each client process
+# The rest between two bursts is long enough for the estimate of "late" to forget the first.
+BURST_CALLERS, BURST_S, BURST_PERIOD_S, LIGHT_GAP_S = 64, 0.5, 2.5, 0.02
 
 
 class Load(NamedTuple):
@@ -25,16 +27,23 @@ class Load(NamedTuple):
     is_exact: bool
     has_hogs: bool = False
     has_clients: bool = True
+    in_bursts: bool = False
 
     def __str__(self) -> str:
         calls = "exact put" if self.is_exact else "get and put"
+        calls += ", in bursts" if self.in_bursts else ""
         return calls + (", with hogs" if self.has_hogs else "" if self.has_clients else ", no load")
 
 
 LOADS = [
     load
     for is_exact in (False, True)
-    for load in (Load(is_exact, has_clients=False), Load(is_exact), Load(is_exact, has_hogs=True))
+    for load in (
+        Load(is_exact, has_clients=False),
+        Load(is_exact),
+        Load(is_exact, has_hogs=True),
+        Load(is_exact, in_bursts=True),
+    )
 ]
 
 
@@ -47,16 +56,29 @@ class Turn(NamedTuple):
 
 
 def run_client(
-    number: int, addresses: Sequence[str], token: str, is_exact: bool, span: tuple[float, float]
+    number: int, addresses: Sequence[str], token: str, load: Load, span: tuple[float, float]
 ) -> Counter[str]:
-    """Keep `CALLERS` calls in flight between two times of `perf_counter`, and count the results."""
+    """Make a process's share of a load between two times of `perf_counter`, and count it."""
 
     async def run() -> Counter[str]:
         counts = Counter[str]()
         async with await dynamo_ray.connect_async(address=list(addresses), token=token) as client:
             await asyncio.sleep(span[0] - perf_counter())
-            names = (f"{number}:{caller}" for caller in range(CALLERS))
-            await asyncio.gather(*(call(client, one, is_exact, span[1], counts) for one in names))
+            callers = range(BURST_CALLERS if load.in_bursts else CALLERS)
+            names = [f"{number}:{caller}" for caller in callers]
+            while (now := perf_counter()) < span[1]:
+                # The clock is the machine's, so the bursts of all processes coincide.
+                into_s, until = now % BURST_PERIOD_S, span[1]
+                if load.in_bursts and into_s >= BURST_S:
+                    light = Counter[str]()
+                    await call(client, names[0], load.is_exact, now + 1e-4, light)
+                    counts += light - Counter(puts=light["puts"])
+                    await asyncio.sleep(min(LIGHT_GAP_S, BURST_PERIOD_S - into_s))
+                    continue
+                if load.in_bursts:
+                    until = min(until, now - into_s + BURST_S)
+                calls = (call(client, one, load.is_exact, until, counts) for one in names)
+                await asyncio.gather(*calls)
         return counts
 
     return uvloop.run(run())

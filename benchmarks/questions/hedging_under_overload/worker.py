@@ -22,7 +22,7 @@ from time import perf_counter
 import dynamo_ray
 from benchmarks.harness.member_metrics import metrics_of
 from benchmarks.harness.processes import end_with_parent
-from benchmarks.harness.ray_cluster import five_nodes, own_ray
+from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, run_schedule
 from benchmarks.harness.scheduled_stores import Dynamo, ExactKeys
 from benchmarks.harness.workloads import VALUE, key_of
@@ -37,8 +37,9 @@ KEYS = [key_of(b"light", number) for number in range(round(AFTERWARDS_S / PERIOD
 class Worker:
     """A cluster and its client processes, which run until `closing` is left."""
 
-    def __init__(self, folder: Path, closing: ExitStack) -> None:
-        self._cluster = closing.enter_context(five_nodes("overload", folder / "overload"))
+    def __init__(self, folder: Path, nodes: int, closing: ExitStack) -> None:
+        cluster = dynamo_ray.start("overload", nodes=nodes, data_dir=folder / "overload")
+        self._cluster = closing.enter_context(cluster)
         client = closing.enter_context(self._cluster.connect())
         self._stores = {
             False: Dynamo(self._cluster, client),
@@ -58,15 +59,15 @@ class Worker:
         hedged = self._hedged()
         if load.has_clients:
             with _hogs(PROCESSES if load.has_hogs else 0):
-                counts = self._saturate(load.is_exact, seconds)
+                counts = self._saturate(load, seconds)
         period_s = EXACT_PERIOD_S if load.is_exact else PERIOD_S
         afterwards = run_schedule(store, KEYS[: round(AFTERWARDS_S / period_s)], period_s)
         counts["hedged"] = self._hedged() - hedged
         return Turn(seconds, counts, afterwards)
 
-    def _saturate(self, is_exact: bool, seconds: float) -> Counter[str]:
+    def _saturate(self, load: Load, seconds: float) -> Counter[str]:
         begins = perf_counter() + CONNECT_S
-        task = self._cluster.addresses, self._cluster.token, is_exact, (begins, begins + seconds)
+        task = self._cluster.addresses, self._cluster.token, load, (begins, begins + seconds)
         running = [one.submit(run_client, at, *task) for at, one in enumerate(self._clients)]
         return sum((one.result(seconds + FINISH_S) for one in running), Counter[str]())
 
@@ -100,4 +101,4 @@ def serve(parent: Connection, worker: Worker) -> None:
 if __name__ == "__main__":
     os.environ.setdefault("RAY_worker_niceness", "0")  # like the clients and the hogs
     with own_ray() as data, ExitStack() as running:
-        serve(Connection(int(sys.argv[1])), Worker(data, running))
+        serve(Connection(int(sys.argv[1])), Worker(data, int(sys.argv[2]), running))
