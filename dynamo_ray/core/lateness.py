@@ -6,7 +6,7 @@ Clients judge coordinators with this, and coordinators judge nodes. Times are mo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Generic, NamedTuple, TypeVar
@@ -22,7 +22,10 @@ WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
 # slow answer, older ones may lower it, as far as the last member's quickest step.
 MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
-MAX_KEYS = 64  # larger messages are slow because of their size, and are neither sampled nor hedged
+MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
+# Nodes may drop late mints only while a coordinator has about this many keys in progress. In a
+# sudden load they would drop all of them, before the estimate or the budget could follow.
+MAX_DROPPED_KEYS = 8
 # A member is avoided briefly at first, and twice as long if it is late again soon after that.
 FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
 BUDGET_RATIO = 0.05
@@ -65,6 +68,7 @@ class Lateness(Generic[M]):
         self._distances_s: dict[M, float] = {}
         self._peaks: dict[M, deque[_Step]] = {}  # in the order of their last answers
         self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
+        self._first_late_at: dict[M, float] = {}
 
     @property
     def usual_s(self) -> float:
@@ -133,13 +137,43 @@ class Lateness(Generic[M]):
         elif took_s > steps[-1].took_s:
             steps[-1], self._usual_s = _Step(took_s, steps[-1].at), None
 
+    def on_waits(self, waits_s: Mapping[M, float], now: float) -> None:
+        """Record for how long members have owed an answer, in case that most of them are delayed.
+
+        After a sudden rise of the load, answers show what is usual only when all have been late.
+        """
+        least_s = self.usual_s / FACTOR
+        delayed = [one for one in waits_s if waits_s[one] - self.distance_s(one) > least_s]
+        if 2 * len(delayed) > max(MIN_COMPARED, len(self._distances_s)):
+            for member in delayed:
+                if member not in self.slow:
+                    self.on_answer(member, waits_s[member], now)
+
+    def on_hedged(self, member: M, sent_at: float, now: float) -> None:
+        """Count `member` as slow if it had been late shortly before this request was sent.
+
+        On a busy machine each member is late now and then. Avoiding a node after one such delay
+        would add a second writer to the clocks of many keys, for good.
+        """
+        first_at = self._first_late_at.get(member, -inf)
+        if member in self.slow or self._was_slow(member, now):
+            self.on_late(member, now)
+        elif sent_at > first_at + MAX_SLOW_S:
+            self._first_late_at[member] = now
+        elif sent_at >= first_at:
+            self.on_late(member, now)
+
+    def _was_slow(self, member: M, now: float) -> bool:
+        period = self._periods.get(member)
+        return period is not None and now < period.late_at + period.length_s + MAX_SLOW_S
+
     def on_late(self, member: M, now: float) -> None:
         """Count `member` as slow, at least until it is heard from."""
         period = self._periods.get(member)
         if period is not None and member in self.slow:
             period.late_at = now
             return
-        is_again = period is not None and now < period.late_at + period.length_s + MAX_SLOW_S
+        is_again = self._was_slow(member, now)
         length_s = min(MAX_SLOW_S, 2 * period.length_s) if period and is_again else FIRST_SLOW_S
         self._periods[member] = _SlowPeriod(now, now, length_s)
         self.slow |= {member}
@@ -165,6 +199,7 @@ class Lateness(Generic[M]):
                 del self._peaks[member]
                 self._usual_s = None
             self._periods.pop(member, None)
+            self._first_late_at.pop(member, None)
             if member in self.slow:
                 self.slow -= {member}
 

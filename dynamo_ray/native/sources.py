@@ -88,6 +88,7 @@ def formats_header() -> str:
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
+        "MAX_DROPPED_KEYS": lateness.MAX_DROPPED_KEYS,
         "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,
         **_for_exact_writes(),
     }

@@ -39,6 +39,27 @@ def test_estimate_is_cautious_until_a_member_has_answered():
     assert used_to(a=0.001).late_s("b") == MIN_LATE_S
 
 
+@pytest.mark.parametrize(
+    "members, delayed, late_s",
+    [(1, 1, MIN_LATE_S), (3, 1, MIN_LATE_S), (3, 2, 0.06), (16, 8, MIN_LATE_S), (16, 9, 0.06)],
+)
+def test_missing_answers_raise_the_limit_only_if_most_members_owe_one(members, delayed, late_s):
+    lateness = Lateness()
+    for member in range(members):
+        lateness.on_round_trip(member, 0.0)
+        lateness.on_answer(member, 0.001, 0.0)
+    lateness.on_waits({one: 0.03 if one < delayed else 0.001 for one in range(members)}, 1.0)
+    assert lateness.late_s(0) == late_s
+
+
+@pytest.mark.parametrize("sent_at, slow", [(1.005, set()), (1.02, {"a"}), (9.0, set())])
+def test_member_is_slow_only_if_a_request_sent_soon_after_a_delay_is_late_too(sent_at, slow):
+    lateness = Lateness()
+    lateness.on_hedged("a", 1.0, 1.01)
+    lateness.on_hedged("a", sent_at, sent_at + 0.01)
+    assert lateness.slow == slow
+
+
 @pytest.mark.parametrize("others", [{"b": 0.001}, {"b": 0.001, "c": 0.002}])
 def test_slow_member_does_not_raise_its_own_limit(others):
     assert used_to(a=0.75, **others).late_s("a") == MIN_LATE_S

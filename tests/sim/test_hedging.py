@@ -11,9 +11,11 @@ from statistics import median
 
 import pytest
 
+from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.lateness import MIN_LATE_S
+from dynamo_ray.core.lateness import MAX_DROPPED_KEYS, MAX_KEYS, MIN_LATE_S
+from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.virtual.network import LinkQuality
@@ -170,7 +172,7 @@ def test_writes_that_avoid_a_slow_node_stay_on_the_fast_path(monkeypatch, machin
         monkeypatch.setattr(machine, "on_request", lambda *a: in_python.append(a) or usual(*a))
         stall(run, first_owner(run), 0.4, 0.0, 0.4)
         caller.time(call, 0.45)
-        assert sum(one.speculated for one in speculations(run)) == 1 and not in_python
+        assert sum(one.speculated for one in speculations(run)) == 2 and not in_python
 
 
 @pytest.mark.parametrize("call", [Caller.put, Caller.add])
@@ -184,6 +186,69 @@ def test_nothing_is_hedged_while_all_disks_are_slow(call):
         before = sum(one.speculated for one in speculations(run))
         caller.time(call, 10)
         assert sum(one.speculated for one in speculations(run)) == before < 10
+
+
+def calls_to(monkeypatch, cls, name):
+    """Return a list that collects the arguments of each call of a method."""
+    calls, usual = [], getattr(cls, name)
+    monkeypatch.setattr(cls, name, lambda *args: calls.append(args) or usual(*args))
+    return calls
+
+
+def put_during_stall(run, hosts, seconds, calls, keys_each):
+    """Make a sudden load after a light one, while `hosts` do not get to run."""
+    caller = Caller(run)
+    caller.time(Caller.put, 2)
+    for host in hosts:
+        host.process.pause()
+        run.world.after(seconds, None, host.process.resume)
+
+    async def put(call):
+        await asyncio.sleep(call / 10_000)
+        await caller.worker.client.put_many({f"{call}:{n}": b"v" for n in range(keys_each)})
+
+    async def put_all():
+        await asyncio.gather(*map(put, range(calls)))
+
+    run.world.call(caller.worker.process, put_all())
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("calls, keys_each", [(40, 1), (3, 40)])
+def test_sudden_load_that_delays_all_nodes_is_not_hedged(monkeypatch, path, calls, keys_each):
+    ended = calls_to(monkeypatch, Coordinator, "_handle")
+    taken_over = calls_to(monkeypatch, Coordinator, "take_over")
+    with started(nodes=8, partitions=32, coordinators=1, **PATHS[path]) as run:
+        put_during_stall(run, run.cluster.nodes, 0.06, calls, keys_each)
+        assert not any(one.speculated for one in speculations(run))
+    dropped = sum(isinstance(result, Refused) for *_, result in ended)
+    assert len(taken_over) <= dropped <= MAX_DROPPED_KEYS
+
+
+def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
+    hedges = calls_to(monkeypatch, Hedging, "try_hedge")
+    with started(coordinators=4) as run:
+        put_during_stall(run, run.cluster.coordinators, 0.06, 3, 10)
+    assert not hedges
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("keys", [MAX_KEYS, MAX_KEYS + 1])
+def test_large_request_is_not_hedged_although_its_parts_are_small(path, keys):
+    with started(**PATHS[path]) as run:
+        put_during_stall(run, [first_owner(run)], 0.06, 1, keys)
+        assert any(one.speculated for one in speculations(run)) == (keys == MAX_KEYS)
+
+
+def test_node_drops_one_put_if_its_clock_was_read_late(monkeypatch):
+    ended = calls_to(monkeypatch, Coordinator, "_handle")
+    with started(coordinators=1, heartbeat_s=5.0, suspect_s=20.0) as run:
+        caller = Caller(run)
+        caller.time(Caller.put, 1.5)
+        for peer in run.cluster.coordinators[0].server.peers.values():
+            peer.connection.remote_ms -= 20
+        caller.time(Caller.put, 0.5)
+    assert 0 < sum(isinstance(result, Refused) for *_, result in ended) <= PLAN.nodes
 
 
 @pytest.mark.parametrize("n", [2, 3])

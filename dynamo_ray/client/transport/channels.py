@@ -216,11 +216,18 @@ class Channels:
     def on_latency(self, channel: Channel, request: Any, took_s: float) -> None:
         self._hedging.on_answer(channel, request, took_s, runtime.monotonic())
 
-    def try_hedge(self, late: Channel) -> bool:
+    def listen_to_other(self, late: Channel) -> IsAlive:
+        """Ping a second coordinator. The function returned is true if it answers or none exists."""
+        healthy = (one for one in self.ordered() if one.connected and one not in self._unhealthy)
+        other = self._hedging.to_compare(late, healthy)
+        return (lambda: True) if other is None else other.listen()
+
+    def try_hedge(self, late: Channel, keys: int) -> bool:
         """Return whether a request may also go to another coordinator, and count it if so."""
         self._update_avoided()
         healthy = [one for one in self._names if one.connected and one not in self._unhealthy]
-        return late in self._names and self._hedging.try_hedge(late, healthy, runtime.monotonic())
+        now = runtime.monotonic()
+        return late in self._names and self._hedging.try_hedge(late, healthy, now, keys)
 
     def _update_avoided(self) -> None:
         if self._avoided:

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any, Protocol
 
 from dynamo_ray.client.transport.batching import IsAwaited
-from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
+from dynamo_ray.client.transport.channels import Channel, Channels, IsAlive, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
 from dynamo_ray.core.client.hedging import small_size
@@ -247,15 +247,20 @@ class Request:
             wait_s = max(self._patience_s, self._pool.channels.hedge_after_s(self._current))
             self._patience_s = min(self._max_patience_s, wait_s)
         due = asyncio.get_running_loop().time() + self._patience_s
-        self._set_timer(self._on_silence, self._current, self._current.listen(), due)
+        is_alive, is_other_alive = self._current.listen(), None
+        if self._patience_s < self._max_patience_s:
+            is_other_alive = self._pool.channels.listen_to_other(self._current)
+        self._set_timer(self._on_silence, self._current, is_alive, is_other_alive, due)
 
-    def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
+    def _on_silence(
+        self, channel: Channel, is_alive: IsAlive, is_other_alive: IsAlive | None, due: float
+    ) -> None:
         channels, waited_s = self._pool.channels, self._patience_s
         # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
         is_silent = asyncio.get_running_loop().time() <= due + waited_s and not is_alive()
-        if is_silent and waited_s < self._max_patience_s:
+        if is_silent and is_other_alive is not None:
             is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
-            is_silent = is_late and channels.try_hedge(channel)
+            is_silent = is_late and is_other_alive() and channels.try_hedge(channel, self._work)
         self._patience_s = min(self._max_patience_s, 2 * waited_s)
         self._set_timer(self._check_alive)
         if is_silent:

@@ -1,7 +1,7 @@
 """Decides when a client sends a small request to a second coordinator, and which ones it avoids.
 
 A late answer may be the nodes' fault, so the client first pings the coordinator, and hedges only if
-that ping is late too. Times are monotonic, in seconds.
+that ping is late too, while another coordinator answers one. Times are monotonic, in seconds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import ClientRequest
 
-BURST = 64
+BURST = 64  # keys
 MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 
@@ -83,14 +83,20 @@ class Hedging(Generic[C]):
         self._answers.on_heard(coordinator, now)
         self._answers.on_round_trip(coordinator, took_s)
 
-    def try_hedge(self, late: C, healthy: Iterable[C], now: float) -> bool:
-        """Return whether a request may be sent to another coordinator, and count it if so."""
+    def to_compare(self, late: C, healthy: Iterable[C]) -> C | None:
+        """Return another coordinator whose ping would be on time unless all are delayed, if any."""
+        distance_s, wait_s = self._answers.distance_s, self.hedge_after_s(late)
+        near = (one for one in healthy if one != late and FACTOR * distance_s(one) < wait_s)
+        return next(near, None)
+
+    def try_hedge(self, late: C, healthy: Iterable[C], now: float, keys: int = 1) -> bool:
+        """Return whether a request may be sent to another coordinator, and count its keys if so."""
         distance_s = self._answers.distance_s
         others_s = [distance_s(one) for one in healthy if one != late]
         self._budget.on_tick(now)
         if not others_s or self._budget.left < 1:
             return False
-        self._budget.spend()
+        self._budget.spend(keys)
         if min(others_s) < distance_s(late) + MIN_LATE_S:  # or avoiding it would cost more
             self._answers.on_late(late, now)
         return True

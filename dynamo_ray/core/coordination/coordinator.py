@@ -31,7 +31,7 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.lateness import MAX_KEYS
+from dynamo_ray.core.lateness import MAX_DROPPED_KEYS, MAX_KEYS
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
@@ -258,7 +258,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if is_merge:
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
-        if is_awaited and not is_get and len(message.keys) <= MAX_KEYS:
+        if is_awaited and not is_get and len(operation.request.message.keys) <= MAX_KEYS:
             timeout_s = min(timeout_s, self._time_write(operation, call, sent))
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
@@ -272,7 +272,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             return inf
         late_s = speculation.start_timer(call)
         # A node that stalls then drops the put, instead of making a duplicate of the hedged one.
-        return late_s if speculation.has_budget and put.may_drop(sent.send.node) else inf
+        are_few = max(self._unanswered, len(operation.request.message.keys)) <= MAX_DROPPED_KEYS
+        may_drop = speculation.has_budget and are_few and put.may_drop(sent.send.node)
+        return late_s if may_drop else inf
 
     def _on_late(
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
@@ -280,7 +282,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         # A node with a slow disk is late without being silent.
         assert isinstance(operation.state_machine, Put)
         if effects := operation.state_machine.on_late(sent.send.node):
-            self._on_speculated(sent.node)
+            self._on_speculated(call, sent.node)
             self._perform(operation, effects)
 
     def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:

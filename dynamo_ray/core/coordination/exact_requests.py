@@ -290,7 +290,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         if left_s > 0:
             self.speculation.postpone(call, self._now + max(left_s, MIN_RECHECK_S))
         else:
-            self._on_speculated(request.node)
+            self._on_speculated(call, request.node)
             self._on_silent(group, [request])
 
     def _next_owner(self, request: OwnerRequest, *without: bytes) -> bytes | None:
@@ -328,7 +328,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             results.copies[row] += 1
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
-        if len(rows) <= MAX_KEYS:
+        if len(request.group.request.message.keys) <= MAX_KEYS:
             self.speculation.on_sent(call, node, self._now, self._size_of(request.group.request))
             self.speculation.start_timer(call, RETRY_FACTOR if request.tried else 1)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))

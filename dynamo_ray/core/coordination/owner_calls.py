@@ -325,8 +325,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
         request.size = request.size or size_of(request.message)
         return request.size
 
-    def _on_speculated(self, node: bytes) -> None:
-        self.speculation.on_speculated(node, self._now)
+    def _on_speculated(self, call: int, node: bytes) -> None:
+        self.speculation.on_speculated(call, self._now)
         if all(member.node != node for member in self.routing.ring.members):  # it was removed
             self.speculation.lateness.forget((node,))
 

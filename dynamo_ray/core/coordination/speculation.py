@@ -5,11 +5,12 @@ core/lateness.py says when a call is late. Times are in seconds of the coordinat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
+from math import inf
 from typing import NamedTuple
 
-from dynamo_ray.core.lateness import HedgeBudget, Lateness
+from dynamo_ray.core.lateness import LATE_S_PER_BYTE, HedgeBudget, Lateness
 
 BURST = 200
 # A timer that fires later than this share of the usual wait shows that the coordinator itself has
@@ -32,6 +33,7 @@ class Speculation:
         self.speculated = 0
         self._open: dict[int, _Call] = {}
         self._timers: list[tuple[float, int]] = []
+        self._compared_at = -inf
 
     @property
     def slow(self) -> frozenset[bytes]:
@@ -74,6 +76,8 @@ class Speculation:
             due, call = heappop(self._timers)
             if (sent := self._open.get(call)) is None:
                 continue
+            if self.has_budget and now > self._compared_at + self.max_lag_s / 2:
+                self.compare_waits(now)
             late_at = sent.sent_at + self.lateness.late_s(sent.node, sent.size)
             if late_at > now:  # the other nodes have become slower too
                 self.postpone(call, late_at)
@@ -84,15 +88,26 @@ class Speculation:
             else:
                 yield call
 
+    def compare_waits(self, now: float, others: Iterable[tuple[bytes, float]] = ()) -> None:
+        """Update the estimate from the open calls, and from the fast path's (node, seconds)."""
+        self._compared_at, longest_s = now, dict(others)
+        for node, sent_at, size in self._open.values():
+            longest_s[node] = max(longest_s.get(node, 0.0), now - sent_at - size * LATE_S_PER_BYTE)
+        self.lateness.on_waits(longest_s, now)
+
     def postpone(self, call: int, until: float) -> None:
         heappush(self._timers, (until, call))
 
-    def on_speculated(self, node: bytes, now: float) -> None:
-        """Record that another owner was asked, because `node` is late."""
+    def on_speculated(self, call: int, now: float) -> None:
+        """Record that another owner was asked, because `call` is late."""
         assert self.has_budget
         self.speculated += 1
         self.budget.spend()
-        self.lateness.on_late(node, now)
+        node, sent_at, _ = self._open[call]
+        if self.budget.left < BURST / 2:  # too little for hedging the node's next calls as well
+            self.lateness.on_late(node, now)
+        else:
+            self.lateness.on_hedged(node, sent_at, now)
 
     def wakes_at(self) -> float | None:
         while self._timers and self._timers[0][1] not in self._open:

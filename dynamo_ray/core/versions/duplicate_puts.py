@@ -183,8 +183,11 @@ def visible_state(state: bytes, now_ms: int) -> bytes:
 
 def value_versions(state: bytes) -> list[Version]:
     """Return the versions in `state` that hold a value, with only the latest one of each put."""
+    versions = decode(state).versions
+    if len(versions) == 1 and versions[0].kind == Kind.VALUE:
+        return [*versions]
     latest: dict[tuple[bytes, bytes], Version] = {}
-    for one in decode(state).versions:
+    for one in versions:
         if one.kind == Kind.VALUE:
             put = one.put_id, one.payload
             if one.wall_ms >= latest.get(put, one).wall_ms:

@@ -32,7 +32,7 @@ void request_timer(Coordinator *coord, int kind) {
 }
 
 static bool may_hedge(const Group *group) {
-    return group->route->owners > 1 && group->count <= MAX_HEDGED_KEYS;
+    return group->route->owners > 1 && group->req->count <= MAX_HEDGED_KEYS;
 }
 
 static double late_s(const Coordinator *coord, const Group *group, uint32_t owner) {
@@ -47,12 +47,17 @@ double time_write(Coordinator *coord, Group *group) {
     return late_s(coord, group, 0);
 }
 
+/* Return the age of a write's message, less the time that is allowed for its size. */
+static double waited_s(const Group *group, uint32_t owner, double now) {
+    double sent_at = owner == 0 ? group->req->start_time : group->messages[0].replied_at;
+    return now - sent_at - group->req->size_s;
+}
+
 void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
-    if (group->count > MAX_HEDGED_KEYS) return;
+    if (group->req->count > MAX_HEDGED_KEYS) return;
     Peer *peer = &coord->peers[group->route->nodes[owner]];
     int kind = key_kind(group->req);
-    double sent_at = owner == 0 ? group->req->start_time : group->messages[0].replied_at;
-    double took_s = coord->now - sent_at - group->req->size_s;
+    double took_s = waited_s(group, owner, coord->now);
     if (peer->writes[kind].answers++ == 0 || took_s > peer->writes[kind].slowest_s)
         peer->writes[kind].slowest_s = took_s;
 }
@@ -85,7 +90,8 @@ PyObject *coord_late_at(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     return PyFloat_FromDouble(at);
 }
 
-/* fall_back_to_hedge(is_exact, now, most): the oldest requests go first. */
+/* fall_back_to_hedge(is_exact, now, most): the oldest requests go first. The limit and the result
+ * count groups, because the slow path replays all groups of a request. */
 PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
     int kind;
     double now;
@@ -94,8 +100,8 @@ PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
     for (Pending *req = coord->open.first, *next; req != NULL && count < most; req = next) {
         next = req->next;
         if (key_kind(req) != kind || late_at(coord, req) > now) continue;
+        count += (long)req->group_count;
         fall_back(coord, req);
-        count++;
     }
     return PyLong_FromLong(count);
 }
@@ -121,6 +127,31 @@ PyObject *coord_set_hedging(Coordinator *coord, PyObject *args) {
         coord->peers[index].writes[kind].is_slow = true;
     }
     Py_RETURN_NONE;
+}
+
+/* write_waits(is_exact, now) */
+PyObject *coord_write_waits(Coordinator *coord, PyObject *args) {
+    int kind;
+    double now;
+    if (!PyArg_ParseTuple(args, "pd", &kind, &now)) return NULL;
+    double *longest_s = PyMem_Calloc(coord->peer_count, sizeof *longest_s);
+    if (longest_s == NULL) return PyErr_NoMemory();
+    for (const Pending *req = coord->open.first; req != NULL; req = req->next) {
+        if (!is_write(req) || key_kind(req) != kind || req->count > MAX_HEDGED_KEYS) continue;
+        for (const Group *group = req->groups; group < req->groups + req->group_count; group++)
+            for (uint32_t i = 0; i < group->sent; i++) {
+                double *of_node = &longest_s[group->route->nodes[i]];
+                if (group->messages[i].replied_at == 0)
+                    *of_node = fmax(*of_node, waited_s(group, i, now));
+            }
+    }
+    PyObject *waits = PyList_New(0);
+    for (size_t i = 0; waits != NULL && i < coord->peer_count; i++)
+        if (longest_s[i] > 0 &&
+            !append_new(waits, Py_BuildValue("nd", (Py_ssize_t)i, longest_s[i])))
+            Py_CLEAR(waits);
+    PyMem_Free(longest_s);
+    return waits;
 }
 
 /* write_latencies(is_exact) */

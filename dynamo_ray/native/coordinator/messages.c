@@ -61,7 +61,8 @@ static bool send_mint(Coordinator *coord, Group *group) {
     double left_s = group->req->deadline - coord->now;
     double late_s = time_write(coord, group);
     /* A node that stalls then drops the put, instead of making a duplicate of the hedged one. */
-    if (coord->hedging[ORDINARY].has_budget && late_s < left_s) left_s = late_s;
+    bool are_few = coord->unanswered * group->req->count <= MAX_DROPPED_KEYS;
+    if (coord->hedging[ORDINARY].has_budget && are_few && late_s < left_s) left_s = late_s;
     size_t start = begin_message(peer, group, 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);

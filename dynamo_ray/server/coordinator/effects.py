@@ -75,14 +75,14 @@ class EffectRunner:
             self._wake_at(wakes_at)
 
     def await_call(
-        self, connection: Connection, call: int, local_id: int, timeout_s: float
+        self, connection: Connection, call: int, effect: ToNode, timeout_s: float
     ) -> None:
         """Wait in Python for a node's reply to a request that the C fast path has sent.
 
-        `call` is the request's id on `connection`, and `local_id` is its id in the coordinator's
+        `call` is the request's id on `connection`, and `effect` is the request in the coordinator's
         state machine, which receives the reply.
         """
-        on_end = partial(self._on_end, local_id)
+        on_end = partial(self._on_end, effect.node, effect.call)
         connection.await_call(call, decoding(on_end), on_end, timeout_s + STRAGGLER_S)
 
     def close(self) -> None:
@@ -92,15 +92,19 @@ class EffectRunner:
 
     def _send(self, effect: ToNode) -> None:
         peer = self._server.peers.get(effect.node)
-        on_end = partial(self._on_end, effect.call)
+        on_end = partial(self._on_end, effect.node, effect.call)
         if isinstance(effect.message, Mint) and peer is not None and peer.connection is not None:
             if peer.connection.unsent_bytes > self._max_unsent:
                 on_end(Failure.OVERLOADED)
                 return
         ask(peer, effect.message, effect.epoch, effect.timeout_s, on_end, STRAGGLER_S)
 
-    def _on_end(self, call: int, answer: Any) -> None:
+    def _on_end(self, node: bytes, call: int, answer: Any) -> None:
         now = runtime.monotonic()
+        if isinstance(answer, Refused) and answer.code == Code.EXPIRED:
+            # If the node's clock was last read late, all deadlines are early until the next ping.
+            if (peer := self._server.peers.get(node)) is not None:
+                peer.listen()
         # A full send queue does not mean that the node is down, so treat it as a refusal.
         if answer is Failure.OVERLOADED:
             answer = FULL

@@ -318,7 +318,7 @@ class CoordinatorFastPath:
             connection = self._connections[self._indexes[effect.node]]
             assert connection is not None
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
-            runner.await_call(connection, call.call, effect.call, left_s)
+            runner.await_call(connection, call.call, effect, left_s)
         runner.perform(out)
         if runner is not admitting:
             admitting.perform(admitting.machine.on_room(now, self._server.time.wall_ms()))

@@ -114,6 +114,10 @@ class LateRequests:
 
     def _fall_back(self, now: float, lag_s: float) -> None:
         self.collect(now)  # if all nodes have become slower, nothing is late
+        for is_exact, one in self._kinds:
+            if one.has_budget and lag_s <= one.max_lag_s:
+                waits = self._compiled.write_waits(is_exact, now)
+                one.compare_waits(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
         self.update()
         for is_exact, one in self._kinds:
             if lag_s <= one.max_lag_s:

@@ -35,6 +35,14 @@ def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():
 def test_number_of_hedges_is_limited():
     hedging = client_at(a=0.0, b=0.0)
     assert sum(hedging.try_hedge("a", "ab", 1.0) for _ in range(1000)) == BURST
+    hedging = client_at(a=0.0, b=0.0)
+    assert sum(hedging.try_hedge("a", "ab", 1.0, keys=BURST // 2) for _ in range(1000)) == 2
+
+
+def test_ping_is_compared_only_with_one_that_could_be_answered_in_time():
+    hedging = client_at(a=0.0, b=0.001, far=0.04)
+    assert hedging.to_compare("a", ["a", "far", "b"]) == "b"
+    assert hedging.to_compare("a", ["a", "far"]) is None
 
 
 def test_load_delays_the_hedge_before_any_ping_has_been_late():

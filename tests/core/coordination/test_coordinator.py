@@ -287,7 +287,7 @@ def test_owner_that_drops_a_put_before_it_is_hedged_is_asked_again_with_all_rema
     assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
 
 
-def test_slow_write_is_hedged_at_the_next_owner_which_later_puts_then_prefer() -> None:
+def test_slow_write_is_hedged_at_the_next_owner_which_puts_prefer_after_a_second_one() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     assert at.on_wake(mint.timeout_s - 0.001, WALL, never_heard) == []
@@ -297,9 +297,15 @@ def test_slow_write_is_hedged_at_the_next_owner_which_later_puts_then_prefer() -
     assert reply(at, mint, Refused(Code.EXPIRED), now=LATE_S) == []
     merges = reply(at, again, MINTED, now=LATE_S)
     assert {merge.node for merge in merges} == {OWNERS[0], OWNERS[2]}
+    for merge in merges:
+        reply(at, merge, Merged(), now=LATE_S)
     (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
-    assert other.node == OWNERS[1]
-    at.on_tick(LATE_S + FIRST_SLOW_S + 0.001, WALL)
+    assert other.node == OWNERS[0]
+    now = at.wakes_at()
+    assert len(at.on_wake(now, WALL, never_heard)) == 1
+    reply(at, other, Refused(Code.EXPIRED), now=now)
+    assert [one.node for one in ask(at, put_of(keys=[b"k"]), now=now)] == [OWNERS[1]]
+    at.on_tick(now + FIRST_SLOW_S + 0.001, WALL)
     (other,) = ask(at, put_of(keys=[b"k"]), now=1.0)
     assert other.node == OWNERS[0]
 
@@ -317,7 +323,9 @@ def test_owners_may_no_longer_drop_puts_once_dropped_ones_have_used_up_the_budge
     for _ in range(BURST):
         (mint,) = ask(at, put_of(keys=[b"k"]))
         assert mint.timeout_s < 1.0
-        reply(at, mint, Refused(Code.EXPIRED), now=0.0)
+        (again,) = reply(at, mint, Refused(Code.EXPIRED), now=0.0)
+        for merge in reply(at, again, MINTED, now=0.0):
+            reply(at, merge, Merged(), now=0.0)
     assert [mint.timeout_s for mint in ask(at, put_of(keys=[b"k"]))] == [1.0]
 
 
@@ -648,9 +656,7 @@ def test_late_refusal_by_a_suspected_owner_does_not_cause_the_put_to_be_resent()
 
 def test_batch_put_split_by_a_ring_change_still_tries_slow_nodes_last() -> None:
     at = coordinator()
-    ask(at, put_of(keys=[b"k"]))
-    (_,) = at.on_wake(LATE_S, WALL, never_heard)
-    assert at.speculation.slow == {OWNERS[0]}
+    at.speculation.lateness.on_late(OWNERS[0], 0.0)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"]))
     assert mint.node == OWNERS[1]
     at.on_ring(GIVEN, 0.1, WALL)
@@ -703,6 +709,7 @@ def test_strict_quorum_put_tries_an_owner_suspected_to_be_down_while_another_own
 @pytest.mark.parametrize("is_late_first", [False, True])
 def test_removed_node_does_not_stay_flagged_as_slow(is_late_first: bool) -> None:
     at, gone = coordinator(), frozenset(OWNERS[:1])
+    at.speculation.budget.spend(BURST // 2)  # so that one late call is enough
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)

@@ -53,7 +53,7 @@ def test_calls_beyond_the_budget_wait_for_it() -> None:
     def hedge(now: float) -> None:
         speculation.on_tick(now)
         for call in speculation.late(now):
-            speculation.on_speculated(A, now)
+            speculation.on_speculated(call, now)
             hedged.append(call)
 
     hedge(LATE_AT)
