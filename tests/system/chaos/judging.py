@@ -15,6 +15,7 @@ the outdated duplicates that the put removed. The values then tell whose each do
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from dynamo_ray.core.versions.clock import Clock, Dot
@@ -66,7 +67,13 @@ def work_out_mints(history: History) -> None:
         given = decode(write.context[CLOCK_AT:]).clock if write.context else Clock()
         returned = decode(write.token[CLOCK_AT:]).clock
         dots = list(_beyond(returned, given))
-        if len(dots) != 1 and marked_puts(returned):
+        # An owner mints this put at most once, and so each put that the given context marks.
+        most = 1 + len(marked_puts(given))
+        is_plausible = marked_puts(returned) or 1 <= len(dots) <= 2  # old releases set no marks
+        if not is_plausible or any(n > most for n in Counter(dot.writer for dot in dots).values()):
+            text = f"write {write.number} was told {len(dots)} dots beyond the context it gave"
+            history.violation("contexts", write.ended, text)
+        if len(dots) > 1 and marked_puts(given):
             unclear.append((write, dots))
         else:
             _add_own_dots(history, write, dots, by_dot)
@@ -95,10 +102,6 @@ def work_out_mints(history: History) -> None:
 def _add_own_dots(
     history: History, write: Write, own: list[Dot], by_dot: dict[tuple[bytes, Dot], int]
 ) -> None:
-    """Attribute dots to a write: one, or two if owners of a release without marks minted it."""
-    if len({dot.writer for dot in own}) != len(own) or not 1 <= len(own) <= 2:
-        text = f"write {write.number} was told {len(own)} dots beyond the context it gave"
-        history.violation("contexts", write.ended, text)
     for dot in own:
         first = by_dot.setdefault((write.key, dot), write.number)
         if first != write.number:

@@ -19,7 +19,7 @@ from dynamo_ray import CONCURRENT
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock
 from dynamo_ray.core.versions.context import CLOCK_AT
-from dynamo_ray.core.versions.duplicate_puts import has_marks, mark_of, with_mark
+from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.version import encode_clock, purged
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, History, Read, Write, decode
 from tests.core.histories import dot, state, version
@@ -135,19 +135,14 @@ def give_later_context_to_read(history: History) -> None:
     reads[0].token = reads[-1].token
 
 
-def last_without_marks(history: History) -> Write:
-    own = [w for w in history.writes if w.token and b"|" not in w.value]
-    return [w for w in own if not has_marks(w.token[CLOCK_AT:])][-1]
-
-
 def give_later_context_to_put(history: History) -> None:
-    last = last_without_marks(history)
+    last = last_of(history, True)
     writes = [one for one in history.writes if one.key == last.key and one.outcome == OK]
     writes[0].token = last.token
 
 
 def give_same_context_to_two_puts(history: History) -> None:
-    last = last_without_marks(history)
+    last = last_of(history, True)
     *_, before = (w for w in history.writes if w.key == last.key and w.token and w is not last)
     last.token, last.context = before.token, before.context
 
