@@ -23,9 +23,9 @@ WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
 MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
 MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
-# Nodes may drop late mints only while a coordinator has about this many keys in progress. In a
-# sudden load they would drop all of them, before the estimate or the budget could follow.
-MAX_DROPPED_KEYS = 8
+# A node drops a late mint. It gets more time for each key beyond FEW_KEYS that the coordinator has
+# in progress, or it would drop all of a sudden load before the estimate could follow.
+FEW_KEYS, DROP_S_PER_KEY = 8, 0.002
 # A member is avoided briefly at first, and twice as long if it is late again soon after that.
 FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
 BUDGET_RATIO = 0.05
@@ -149,7 +149,7 @@ class Lateness(Generic[M]):
                 if member not in self.slow:
                     self.on_answer(member, waits_s[member], now)
 
-    def on_hedged(self, member: M, sent_at: float, now: float) -> None:
+    def on_delay(self, member: M, sent_at: float, now: float) -> None:
         """Count `member` as slow if it had been late shortly before this request was sent.
 
         On a busy machine each member is late now and then. Avoiding a node after one such delay

@@ -88,7 +88,8 @@ def formats_header() -> str:
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
-        "MAX_DROPPED_KEYS": lateness.MAX_DROPPED_KEYS,
+        "FEW_KEYS": lateness.FEW_KEYS,
+        "DROP_S_PER_KEY": lateness.DROP_S_PER_KEY,
         "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,
         **_for_exact_writes(),
     }

@@ -55,8 +55,8 @@ def test_missing_answers_raise_the_limit_only_if_most_members_owe_one(members, d
 @pytest.mark.parametrize("sent_at, slow", [(1.005, set()), (1.02, {"a"}), (9.0, set())])
 def test_member_is_slow_only_if_a_request_sent_soon_after_a_delay_is_late_too(sent_at, slow):
     lateness = Lateness()
-    lateness.on_hedged("a", 1.0, 1.01)
-    lateness.on_hedged("a", sent_at, sent_at + 0.01)
+    lateness.on_delay("a", 1.0, 1.01)
+    lateness.on_delay("a", sent_at, sent_at + 0.01)
     assert lateness.slow == slow
 
 

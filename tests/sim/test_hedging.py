@@ -14,7 +14,7 @@ import pytest
 from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.lateness import MAX_DROPPED_KEYS, MAX_KEYS, MIN_LATE_S
+from dynamo_ray.core.lateness import DROP_S_PER_KEY, FEW_KEYS, MAX_KEYS, MIN_LATE_S
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -219,10 +219,10 @@ def test_sudden_load_that_delays_all_nodes_is_not_hedged(monkeypatch, path, call
     ended = calls_to(monkeypatch, Coordinator, "_handle")
     taken_over = calls_to(monkeypatch, Coordinator, "take_over")
     with started(nodes=8, partitions=32, coordinators=1, **PATHS[path]) as run:
-        put_during_stall(run, run.cluster.nodes, 0.06, calls, keys_each)
+        put_during_stall(run, run.cluster.nodes, 0.03, calls, keys_each)
         assert not any(one.speculated for one in speculations(run))
     dropped = sum(isinstance(result, Refused) for *_, result in ended)
-    assert len(taken_over) <= dropped <= MAX_DROPPED_KEYS
+    assert len(taken_over) <= dropped <= FEW_KEYS + (0.03 - MIN_LATE_S) / DROP_S_PER_KEY
 
 
 def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
@@ -236,8 +236,30 @@ def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
 @pytest.mark.parametrize("keys", [MAX_KEYS, MAX_KEYS + 1])
 def test_large_request_is_not_hedged_although_its_parts_are_small(path, keys):
     with started(**PATHS[path]) as run:
-        put_during_stall(run, [first_owner(run)], 0.06, 1, keys)
+        put_during_stall(run, [first_owner(run)], 0.16, 1, keys)
         assert any(one.speculated for one in speculations(run)) == (keys == MAX_KEYS)
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("keys, has_budget", [(1, True), (40, True), (1, False)])
+def test_hedged_put_without_a_context_replaces_no_later_put(path, keys, has_budget):
+    with started(coordinators=1, **PATHS[path]) as run:
+        first, second = Caller(run), Caller(run, "second", is_embedded=True)
+        first.time(Caller.put, 1.3, 0.03)
+        world, node, budget = run.world, first_owner(run), speculations(run)[0].budget
+        if not has_budget:  # until just after the mint is sent
+            vars(budget).update(left=0, on_tick=lambda now: None)
+            world.run(0.3)
+            world.after(0.005, None, setattr, budget, "left", 100)
+        link = run.cluster.coordinators[0].server.peers[node.server.me].connection._transport.other
+        link.pause_reading()
+        world.after(0.06, node.process, link.resume_reading)
+        old = {b"k%d" % number: b"old" for number in range(keys)}
+        world.call(first.worker.process, first.worker.client.put_many(old))
+        world.call(second.worker.process, second.worker.client.put(KEYS[0], b"new"))
+        world.run(1)
+        found = world.call(first.worker.process, first.worker.client.get(KEYS[0], r=3))
+        assert b"new" in found.values
 
 
 def test_node_drops_one_put_if_its_clock_was_read_late(monkeypatch):

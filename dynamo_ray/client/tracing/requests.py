@@ -155,8 +155,8 @@ class _Recorder:
     def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""
 
-    def listen_to_other(self, traced: _TracedChannel) -> IsAlive:
-        return self.session.channels.listen_to_other(traced.channel)
+    def listen_to_others(self, traced: _TracedChannel) -> IsAlive:
+        return self.session.channels.listen_to_others(traced.channel)
 
     def try_hedge(self, traced: _TracedChannel, keys: int) -> bool:
         return self.session.channels.try_hedge(traced.channel, keys)

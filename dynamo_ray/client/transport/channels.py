@@ -216,11 +216,12 @@ class Channels:
     def on_latency(self, channel: Channel, request: Any, took_s: float) -> None:
         self._hedging.on_answer(channel, request, took_s, runtime.monotonic())
 
-    def listen_to_other(self, late: Channel) -> IsAlive:
-        """Ping a second coordinator. The function returned is true if it answers or none exists."""
-        healthy = (one for one in self.ordered() if one.connected and one not in self._unhealthy)
-        other = self._hedging.to_compare(late, healthy)
-        return (lambda: True) if other is None else other.listen()
+    def listen_to_others(self, late: Channel) -> IsAlive:
+        """Ping other coordinators. The function returned is true if one answers or none exists."""
+        by_load = self._by_load(self._near, self._turn) + self._far
+        healthy = (one for one in by_load if one.connected and one not in self._unhealthy)
+        others = [one.listen() for one in self._hedging.to_compare(late, healthy)]
+        return lambda: not others or any(is_alive() for is_alive in others)
 
     def try_hedge(self, late: Channel, keys: int) -> bool:
         """Return whether a request may also go to another coordinator, and count it if so."""

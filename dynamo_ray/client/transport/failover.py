@@ -249,7 +249,7 @@ class Request:
         due = asyncio.get_running_loop().time() + self._patience_s
         is_alive, is_other_alive = self._current.listen(), None
         if self._patience_s < self._max_patience_s:
-            is_other_alive = self._pool.channels.listen_to_other(self._current)
+            is_other_alive = self._pool.channels.listen_to_others(self._current)
         self._set_timer(self._on_silence, self._current, is_alive, is_other_alive, due)
 
     def _on_silence(

@@ -7,6 +7,7 @@ that ping is late too, while another coordinator answers one. Times are monotoni
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import islice
 from math import inf
 from typing import Generic, TypeVar
 
@@ -83,11 +84,11 @@ class Hedging(Generic[C]):
         self._answers.on_heard(coordinator, now)
         self._answers.on_round_trip(coordinator, took_s)
 
-    def to_compare(self, late: C, healthy: Iterable[C]) -> C | None:
-        """Return another coordinator whose ping would be on time unless all are delayed, if any."""
+    def to_compare(self, late: C, healthy: Iterable[C]) -> list[C]:
+        """Return other coordinators whose pings would be on time unless all are delayed."""
         distance_s, wait_s = self._answers.distance_s, self.hedge_after_s(late)
         near = (one for one in healthy if one != late and FACTOR * distance_s(one) < wait_s)
-        return next(near, None)
+        return list(islice(near, 2))  # one of them may hang too
 
     def try_hedge(self, late: C, healthy: Iterable[C], now: float, keys: int = 1) -> bool:
         """Return whether a request may be sent to another coordinator, and count its keys if so."""

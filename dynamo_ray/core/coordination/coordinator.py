@@ -31,7 +31,7 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.lateness import MAX_DROPPED_KEYS, MAX_KEYS
+from dynamo_ray.core.lateness import DROP_S_PER_KEY, FEW_KEYS, MAX_KEYS
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
@@ -272,9 +272,17 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             return inf
         late_s = speculation.start_timer(call)
         # A node that stalls then drops the put, instead of making a duplicate of the hedged one.
-        are_few = max(self._unanswered, len(operation.request.message.keys)) <= MAX_DROPPED_KEYS
-        may_drop = speculation.has_budget and are_few and put.may_drop(sent.send.node)
-        return late_s if may_drop else inf
+        drop_s = inf
+        if self._replayed is not None and self._replayed.drop_s:
+            drop_s = self._replayed.drop_s
+        elif speculation.has_budget and put.may_drop(sent.send.node):
+            keys = max(self._unanswered, len(operation.request.message.keys))  # an estimate
+            drop_s = late_s + max(0, keys - FEW_KEYS) * DROP_S_PER_KEY
+        # Rule one-event: a put without a context replaces whatever its node holds. If that node
+        # could still begin it after the hedge's answer, it would replace later writes.
+        if isinstance(message, Mint) and None in message.contexts:
+            speculation.hedge_no_sooner(call, self._now + drop_s + 0.001)  # nodes round to ms
+        return drop_s
 
     def _on_late(
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
@@ -282,14 +290,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         # A node with a slow disk is late without being silent.
         assert isinstance(operation.state_machine, Put)
         if effects := operation.state_machine.on_late(sent.send.node):
-            self._on_speculated(call, sent.node)
+            self.speculation.on_speculated(call, self._now)
             self._perform(operation, effects)
 
     def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
             self.speculation.on_answer(call, self._now)
-        # A mint that is asked for again adds load, as a hedge does. A hedged one has been counted.
+        # A mint that is asked for again adds load, as a hedge does. A slow node's was hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
             self.speculation.budget.spend()
         if sent.node in self._removed and isinstance(result, Merged | Fetched):

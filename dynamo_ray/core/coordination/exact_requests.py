@@ -290,7 +290,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         if left_s > 0:
             self.speculation.postpone(call, self._now + max(left_s, MIN_RECHECK_S))
         else:
-            self._on_speculated(call, request.node)
+            self.speculation.on_speculated(call, self._now)
             self._on_silent(group, [request])
 
     def _next_owner(self, request: OwnerRequest, *without: bytes) -> bytes | None:

@@ -29,6 +29,7 @@ class FastPathRequest:
     wall_ms: int
     weight: int = 0
     slow: frozenset[bytes] = frozenset()  # the owners that it avoided; known after a fallback
+    drop_s: float = 0.0  # the time that it gave nodes to begin its mints; known after a fallback
 
     @property
     def is_write(self) -> bool:

@@ -318,17 +318,14 @@ class BaseCoordinator(ABC, Generic[G, S]):
         for call in self.speculation.late(now):
             group = self._by_call[call]
             self._on_late(group, call, group.calls[call], silence_s)
+        if slow := self.speculation.slow:  # a call may outlast its node's removal
+            self.speculation.lateness.forget(slow - {one.node for one in self.routing.ring.members})
         return self._effects()
 
     def _size_of(self, request: QueuedRequest) -> int:
         """Return the size by which a call is timed: that of its request, whose parts all queue."""
         request.size = request.size or size_of(request.message)
         return request.size
-
-    def _on_speculated(self, call: int, node: bytes) -> None:
-        self.speculation.on_speculated(call, self._now)
-        if all(member.node != node for member in self.routing.ring.members):  # it was removed
-            self.speculation.lateness.forget((node,))
 
     # ---- implemented separately for ordinary and exact keys
 

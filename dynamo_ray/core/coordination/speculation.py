@@ -24,6 +24,7 @@ class _Call(NamedTuple):
     node: bytes
     sent_at: float
     size: int
+    hedge_from: float = -inf
 
 
 class Speculation:
@@ -53,11 +54,15 @@ class Speculation:
 
     def start_timer(self, call: int, factor: int = 1) -> float:
         """Make `late` return a measured call once it is late. Return the seconds until then."""
-        node, sent_at, size = self._open[call]
+        node, sent_at, size, _ = self._open[call]
         late_s = factor * self.lateness.late_s(node, size)
         self.budget.requests += 1
         heappush(self._timers, (sent_at + late_s, call))
         return late_s
+
+    def hedge_no_sooner(self, call: int, at: float) -> None:
+        """Keep `late` from returning a call before `at`, which may be infinite."""
+        self._open[call] = self._open[call]._replace(hedge_from=at)
 
     def on_answer(self, call: int, now: float) -> None:
         if (sent := self._open.pop(call, None)) is not None:
@@ -85,13 +90,17 @@ class Speculation:
                 self.postpone(call, now + self.max_lag_s)
             elif not self.has_budget:
                 self.postpone(call, now + max(self.max_lag_s, now - sent.sent_at))
+            elif now < sent.hedge_from:
+                self._on_delay(sent, now)
+                if sent.hedge_from < inf:
+                    self.postpone(call, sent.hedge_from)
             else:
                 yield call
 
     def compare_waits(self, now: float, others: Iterable[tuple[bytes, float]] = ()) -> None:
         """Update the estimate from the open calls, and from the fast path's (node, seconds)."""
         self._compared_at, longest_s = now, dict(others)
-        for node, sent_at, size in self._open.values():
+        for node, sent_at, size, _ in self._open.values():
             longest_s[node] = max(longest_s.get(node, 0.0), now - sent_at - size * LATE_S_PER_BYTE)
         self.lateness.on_waits(longest_s, now)
 
@@ -103,11 +112,13 @@ class Speculation:
         assert self.has_budget
         self.speculated += 1
         self.budget.spend()
-        node, sent_at, _ = self._open[call]
+        self._on_delay(self._open[call], now)
+
+    def _on_delay(self, sent: _Call, now: float) -> None:
         if self.budget.left < BURST / 2:  # too little for hedging the node's next calls as well
-            self.lateness.on_late(node, now)
+            self.lateness.on_late(sent.node, now)
         else:
-            self.lateness.on_hedged(node, sent_at, now)
+            self.lateness.on_delay(sent.node, sent.sent_at, now)
 
     def wakes_at(self) -> float | None:
         while self._timers and self._timers[0][1] not in self._open:

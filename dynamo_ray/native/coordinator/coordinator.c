@@ -39,9 +39,10 @@ static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     bool ok = fresh != NULL && fallback != NULL;
     for (Pending *req = coord->fallback.first; ok && req != NULL; req = req->next) {
         if (!(ok = report_request(coord, req))) break;
-        PyObject *item = Py_BuildValue(
-            "OONy#O", req->handle, req->is_answered ? Py_True : Py_False, messages_of(req),
-            req->payload.ptr, (Py_ssize_t)req->payload.size, req->slow ? req->slow : Py_None);
+        PyObject *item =
+            Py_BuildValue("OONy#Od", req->handle, req->is_answered ? Py_True : Py_False,
+                          messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size,
+                          req->slow ? req->slow : Py_None, req->drop_s);
         ok = append_new(fallback, item);
     }
     PyObject *result = ok ? PyTuple_Pack(2, coord->answers, fallback) : NULL;

@@ -95,6 +95,7 @@ struct Pending {
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
     double size_s; /* the time that is allowed for the size of a write */
+    double drop_s; /* the longest time that a node has to begin one of its mints; 0 if none */
     uint64_t kind; /* as in ClientRequest */
     struct {
         Slice kinds;

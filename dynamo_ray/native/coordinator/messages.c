@@ -61,8 +61,11 @@ static bool send_mint(Coordinator *coord, Group *group) {
     double left_s = group->req->deadline - coord->now;
     double late_s = time_write(coord, group);
     /* A node that stalls then drops the put, instead of making a duplicate of the hedged one. */
-    bool are_few = coord->unanswered * group->req->count <= MAX_DROPPED_KEYS;
-    if (coord->hedging[ORDINARY].has_budget && are_few && late_s < left_s) left_s = late_s;
+    size_t keys = coord->unanswered * group->req->count; /* an estimate of those in progress */
+    double drop_s = coord->hedging[ORDINARY].has_budget ? late_s : INFINITY;
+    if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * DROP_S_PER_KEY;
+    if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
+    if (drop_s < left_s) left_s = drop_s;
     size_t start = begin_message(peer, group, 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);

@@ -296,13 +296,14 @@ class CoordinatorFastPath:
         messages: list[Message],
         payload: bytes | None,
         slow: frozenset[bytes] | None,
+        drop_s: float,
     ) -> None:
         server, sent, message = self._server, self._sent_calls(messages), begun.message
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
         answer = server.answers.instrument(message, begun.began, begun.to)
-        begun = replace(begun, message=message, to=answer, slow=slow or frozenset())
+        begun = replace(begun, message=message, to=answer, slow=slow or frozenset(), drop_s=drop_s)
         admitting = server.admitting(begun.kind)
         admitting.machine.on_fallback(begun, is_answered)
         runner = server.exact if isinstance(message, ClientExact) else server.ordinary

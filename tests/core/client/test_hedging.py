@@ -41,8 +41,8 @@ def test_number_of_hedges_is_limited():
 
 def test_ping_is_compared_only_with_one_that_could_be_answered_in_time():
     hedging = client_at(a=0.0, b=0.001, far=0.04)
-    assert hedging.to_compare("a", ["a", "far", "b"]) == "b"
-    assert hedging.to_compare("a", ["a", "far"]) is None
+    assert hedging.to_compare("a", ["a", "far", "b", "c", "d"]) == ["b", "c"]
+    assert hedging.to_compare("a", ["a", "far"]) == []
 
 
 def test_load_delays_the_hedge_before_any_ping_has_been_late():

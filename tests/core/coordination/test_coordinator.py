@@ -269,7 +269,7 @@ def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
     assert len(merges) == 3, "the minter also learns of the possible second mint"
 
 
-LATE_S = FIRST_LATE_S + 0.001
+LATE_S = FIRST_LATE_S + 0.002
 
 
 def test_owner_that_drops_a_put_before_it_is_hedged_is_asked_again_with_all_remaining_time() -> (
@@ -301,7 +301,7 @@ def test_slow_write_is_hedged_at_the_next_owner_which_puts_prefer_after_a_second
         reply(at, merge, Merged(), now=LATE_S)
     (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
     assert other.node == OWNERS[0]
-    now = at.wakes_at()
+    now = at.wakes_at() + 0.002
     assert len(at.on_wake(now, WALL, never_heard)) == 1
     reply(at, other, Refused(Code.EXPIRED), now=now)
     assert [one.node for one in ask(at, put_of(keys=[b"k"]), now=now)] == [OWNERS[1]]
@@ -314,8 +314,10 @@ def test_number_of_hedged_writes_is_limited() -> None:
     at = coordinator()
     for _ in range(BURST + 20):
         ask(at, put_of(keys=[b"k"]))
-    assert len(at.on_wake(LATE_S, WALL, never_heard)) == BURST
-    assert at.on_wake(at.wakes_at(), WALL, never_heard) == []
+    hedges = []
+    while at.wakes_at() < 0.9:
+        hedges += at.on_wake(at.wakes_at(), WALL, never_heard)
+    assert len(hedges) == BURST
 
 
 def test_owners_may_no_longer_drop_puts_once_dropped_ones_have_used_up_the_budget() -> None:
@@ -709,7 +711,7 @@ def test_strict_quorum_put_tries_an_owner_suspected_to_be_down_while_another_own
 @pytest.mark.parametrize("is_late_first", [False, True])
 def test_removed_node_does_not_stay_flagged_as_slow(is_late_first: bool) -> None:
     at, gone = coordinator(), frozenset(OWNERS[:1])
-    at.speculation.budget.spend(BURST // 2)  # so that one late call is enough
+    at.speculation.budget.spend(BURST // 2 + 1)  # so that one late call is enough
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
