@@ -23,9 +23,7 @@ WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
 MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
 MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
-# A node drops a late mint. It gets more time for each key beyond FEW_KEYS that the coordinator has
-# in progress, or it would drop all of a sudden load before the estimate could follow.
-FEW_KEYS, DROP_S_PER_KEY = 8, 0.002
+FEW_KEYS, LOAD_S_PER_KEY = 8, 0.002
 # A member is avoided briefly at first, and twice as long if it is late again soon after that.
 FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
 BUDGET_RATIO = 0.05
@@ -33,6 +31,11 @@ BUDGET_RATIO = 0.05
 MIN_HEDGES_PER_S, MAX_HEDGES_PER_S = 1.0, 50.0
 
 M = TypeVar("M")
+
+
+def load_s(keys: int) -> float:
+    """Return the delay that `keys` in progress may cause before the estimate can follow."""
+    return max(0, keys - FEW_KEYS) * LOAD_S_PER_KEY
 
 
 class _Step(NamedTuple):

@@ -89,7 +89,7 @@ def formats_header() -> str:
         "KEY_COST": KEY_COST,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
         "FEW_KEYS": lateness.FEW_KEYS,
-        "DROP_S_PER_KEY": lateness.DROP_S_PER_KEY,
+        "LOAD_S_PER_KEY": lateness.LOAD_S_PER_KEY,
         "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,
         **_for_exact_writes(),
     }

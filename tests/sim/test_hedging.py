@@ -14,7 +14,7 @@ import pytest
 from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.lateness import DROP_S_PER_KEY, FEW_KEYS, MAX_KEYS, MIN_LATE_S
+from dynamo_ray.core.lateness import LOAD_S_PER_KEY, FEW_KEYS, MAX_KEYS, MIN_LATE_S
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -222,13 +222,13 @@ def test_sudden_load_that_delays_all_nodes_is_not_hedged(monkeypatch, path, call
         put_during_stall(run, run.cluster.nodes, 0.03, calls, keys_each)
         assert not any(one.speculated for one in speculations(run))
     dropped = sum(isinstance(result, Refused) for *_, result in ended)
-    assert len(taken_over) <= dropped <= FEW_KEYS + (0.03 - MIN_LATE_S) / DROP_S_PER_KEY
+    assert len(taken_over) <= dropped <= FEW_KEYS + (0.03 - MIN_LATE_S) / LOAD_S_PER_KEY
 
 
 def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
     hedges = calls_to(monkeypatch, Hedging, "try_hedge")
     with started(coordinators=4) as run:
-        put_during_stall(run, run.cluster.coordinators, 0.06, 3, 10)
+        put_during_stall(run, run.cluster.coordinators, 0.06, 3, 2)
     assert not hedges
 
 

@@ -207,7 +207,7 @@ class Channels:
         return self._hedging.ping_after_s(channel, size)
 
     def hedge_after_s(self, channel: Channel) -> float:
-        return self._hedging.hedge_after_s(channel)
+        return self._hedging.hedge_after_s(channel, sum(self._outstanding.values()))
 
     def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
         """Record `count` answers to small requests, and the range of their latencies."""

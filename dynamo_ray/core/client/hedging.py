@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 from typing import Generic, TypeVar
 
-from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness
+from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness, load_s
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.messages.sizes import size_of
@@ -46,8 +46,11 @@ class Hedging(Generic[C]):
         """Return a lower bound of `ping_after_s`."""
         return SHARE * self._answers.usual_s
 
-    def hedge_after_s(self, coordinator: C) -> float:
-        """Return how long to wait for the answer to that ping."""
+    def hedge_after_s(self, coordinator: C, keys: int = 0) -> float:
+        """Return how long to wait for the answer to that ping, with `keys` in progress in all."""
+        return max(self._late_ping_s(coordinator), load_s(keys))
+
+    def _late_ping_s(self, coordinator: C) -> float:
         distance_s = self._answers.distance_s(coordinator)
         if distance_s and not self._has_answers:  # the wait before the ping was long already
             return SHARE * (FACTOR * distance_s + MIN_LATE_S)

@@ -31,7 +31,7 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.lateness import DROP_S_PER_KEY, FEW_KEYS, MAX_KEYS
+from dynamo_ray.core.lateness import MAX_KEYS, load_s
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
@@ -277,7 +277,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             drop_s = self._replayed.drop_s
         elif speculation.has_budget and put.may_drop(sent.send.node):
             keys = max(self._unanswered, len(operation.request.message.keys))  # an estimate
-            drop_s = late_s + max(0, keys - FEW_KEYS) * DROP_S_PER_KEY
+            drop_s = late_s + load_s(keys)
         # Rule one-event: a put without a context replaces whatever its node holds. If that node
         # could still begin it after the hedge's answer, it would replace later writes.
         if isinstance(message, Mint) and None in message.contexts:

@@ -63,7 +63,7 @@ static bool send_mint(Coordinator *coord, Group *group) {
     /* A node that stalls then drops the put, instead of making a duplicate of the hedged one. */
     size_t keys = coord->unanswered * group->req->count; /* an estimate of those in progress */
     double drop_s = coord->hedging[ORDINARY].has_budget ? late_s : INFINITY;
-    if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * DROP_S_PER_KEY;
+    if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY;
     if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
     if (drop_s < left_s) left_s = drop_s;
     size_t start = begin_message(peer, group, 11, MINT, left_s);

@@ -52,6 +52,11 @@ def test_load_delays_the_hedge_before_any_ping_has_been_late():
     assert hedging.hedge_after_s("a") > 0.05
 
 
+def test_own_load_delays_the_hedge_before_any_answer_has_been_late():
+    hedging = client_at(a=0.0, b=0.0)
+    assert hedging.hedge_after_s("a", keys=8) < MIN_LATE_S < hedging.hedge_after_s("a", keys=16)
+
+
 def test_first_slow_answers_are_not_taken_for_distant_nodes():
     hedging = client_at(0.04, other=0.0)
     hedging.on_answers("a", 1, 0.04, 0.04, 0.0)
