@@ -132,7 +132,7 @@ class Cluster:
         info = Welcome(Identity(bytes(16), node, bytes(14)), NOW_MS, 1, 1 << 26)
         connection = Connection(info, "peer", ignore, options=Options(), clock=self.clock.monotonic)
         connection.connection_made(Wire())  # type: ignore[arg-type]
-        peer = SimpleNamespace(connection=connection, start=ignore, connected=False)
+        peer = SimpleNamespace(connection=connection, start=ignore, listen=ignore, connected=False)
         self.server.peers[node] = peer  # type: ignore[assignment]
         self.suspect(self.suspected - {node})
 
@@ -308,7 +308,10 @@ class Expiries(list[int]):
 
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
     answers = sorted(cluster.answers, key=lambda one: one[0])
-    expiries = Expiries(sorted(cluster.expiries[:20]))
+    # A mint's deadline depends on the other requests in progress, which each path only estimates.
+    sent = zip(cluster.said, cluster.expiries, strict=True)
+    others = [ms for (_, said), ms in sent if said[HEADER_BYTES + 1] != Mint.KIND]
+    expiries = Expiries(sorted(others[:20]))
     return (
         answers,
         sorted(cluster.said),
@@ -350,6 +353,18 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
         assert (left > 20) == (plain < 1), "expected fallbacks only with non-simple puts"
 
     asyncio.run(scenario())
+
+
+@compiled
+@pytest.mark.parametrize("count", [1, 8, 9, 64, 65])
+def test_mints_of_a_lone_request_have_the_same_deadlines_on_both_paths(clock, count) -> None:
+    async def scenario(with_fast_path):
+        cluster, keys = Cluster(clock, with_fast_path), [b"%16d" % n for n in range(count)]
+        cluster.ask_by_wire([(0, ClientPut(keys, keys, [None] * count, keys, [0] * count, TWO))])
+        assert cluster.begun == with_fast_path and cluster.expiries
+        return Expiries(sorted(cluster.expiries))
+
+    assert asyncio.run(scenario(True)) == asyncio.run(scenario(False))
 
 
 @compiled

@@ -240,10 +240,9 @@ def test_resumed_node_does_not_reapply_puts_that_other_nodes_completed_while_it_
             client = await cluster.connect()
             speculation = cluster.coordinators["c1"].coordinator.speculation
             cluster.hang(cluster.owners_of(b"key")[0])
-            await client.put("key", b"0")
-            assert len(speculation.slow) == 1
-            for i in range(1, 5):
+            for i in range(5):
                 await client.put("key", b"%d" % i)
+            assert len(speculation.slow) == 1
             cluster.wake(cluster.owners_of(b"key")[0])
             await until(lambda: not speculation.slow)
             assert (await client.get("key", r=3, strict=True)).values == (b"4",)

@@ -14,7 +14,7 @@ import pytest
 from dynamo_ray.core.client.hedging import Hedging
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.lateness import LOAD_S_PER_KEY, FEW_KEYS, MAX_KEYS, MIN_LATE_S
+from dynamo_ray.core.lateness import FEW_KEYS, LOAD_S_PER_KEY, MAX_KEYS, MIN_LATE_S
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run

@@ -1,3 +1,5 @@
+"""Fixtures of the tests that open data directories of earlier releases."""
+
 import pytest
 
 from dynamo_ray.server.node import server
