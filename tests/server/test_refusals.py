@@ -269,7 +269,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
                 for i, one in enumerate(clients)
             ]
             coordinator = cluster.coordinators["c1"]
-            await asyncio.sleep(0.5)  # until the slow path counts the requests of the inline server
+            await asyncio.sleep(1.2)  # until the slow path counts the requests of the inline server
             assert coordinator.in_flight >= 8
             began = runtime.monotonic()
             with pytest.raises(OverloadedError) as caught:

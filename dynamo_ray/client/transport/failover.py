@@ -258,11 +258,17 @@ class Request:
         channels, waited_s = self._pool.channels, self._patience_s
         # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
         is_silent = asyncio.get_running_loop().time() <= due + waited_s and not is_alive()
+        self._patience_s = min(self._max_patience_s, 2 * waited_s)
         if is_silent and is_other_alive is not None:
             is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
-            is_silent = is_late and is_other_alive() and channels.try_hedge(channel, self._work)
-        self._patience_s = min(self._max_patience_s, 2 * waited_s)
-        self._set_timer(self._check_alive)
+            if not (is_late and is_other_alive() and channels.try_hedge(channel, self._work)):
+                self._check_alive()  # at once, or pauses would double the time until failover
+                return
+        if is_silent and is_other_alive is None and small_size(self._original):
+            # Several coordinators may hang, so the next one is pinged as soon as it is asked.
+            self._timer = asyncio.get_running_loop().call_later(0, self._check_alive)
+        else:
+            self._set_timer(self._check_alive)
         if is_silent:
             self._pool.mark_silent(channel, is_alive)
             reached = [one for one in self._pool.ordered() if one.connected]

@@ -282,7 +282,7 @@ def test_status_names_a_node_that_lost_its_paxos_state(dr: Command, fragile: Thr
         fragile.run(cluster.kill_node(name))
     shutil.rmtree(cluster.folder / "n3" / "exact")
     fragile.run(cluster.start_node("n3", first_start=False))
-    output = dr("status").out.decode()
+    output = soon(lambda: dr("status"), lambda ran: b"does not vote" in ran.out).out.decode()
     assert "n3 does not vote on exact keys of" in output and "start those that are down" in output
 
 

@@ -10,7 +10,7 @@ from benchmarks.questions.throughput_by_machines.cluster import Cluster
 from benchmarks.questions.throughput_by_machines.cores import new_model
 from benchmarks.questions.throughput_by_machines.load import Load
 from dynamo_ray.client.transport.failover import Request
-from dynamo_ray.core.client import hedging, locality
+from dynamo_ray.core.client import locality
 from dynamo_ray.core.client.attempts import Attempts
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.ring import partition_of
@@ -140,7 +140,7 @@ def test_client_fails_over_to_another_coordinator_when_all_those_it_uses_go_down
 
 
 @pytest.mark.extended
-def test_number_of_hedged_requests_is_bounded_while_all_coordinators_stall(monkeypatch):
+def test_no_request_is_hedged_while_all_coordinators_stall(monkeypatch):
     with cluster_of(3) as cluster:
         make_busy(cluster)
         Load(cluster, callers=90)
@@ -148,7 +148,7 @@ def test_number_of_hedged_requests_is_bounded_while_all_coordinators_stall(monke
             for core in cluster.coordinators:
                 core.pause()
             cluster.model.wait(0.19)
-        assert 0 < len(resent) <= hedging.BURST
+        assert not resent
 
 
 @pytest.mark.extended
