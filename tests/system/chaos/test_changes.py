@@ -112,6 +112,8 @@ def test_node_is_removed_while_receiving_node_is_killed(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
     fault = "a node is removed while a new owner is killed"
+    if "n7" not in names(whole):  # the test that adds it is not among the slow ones
+        whole.command(home, "node", "add", "n7")
     beside = killing(whole, "n3")
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "remove", "n7", beside=beside)))
 
