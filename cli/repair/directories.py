@@ -77,6 +77,7 @@ def _counts(summary: DirectorySummary) -> dict[str, int]:
 def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
     """Count the keys whose values are all CRDT states, and those of them with several values."""
     from dynamo_ray.codecs.add_ons import SHARED
+    from dynamo_ray.core.versions.duplicate_puts import has_siblings
     from dynamo_ray.core.versions.version import Kind, decode
 
     shared = uncompacted = 0
@@ -86,7 +87,7 @@ def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
                 values = [one.payload for one in decode(state).versions if one.kind == Kind.VALUE]
                 if values and all(map(SHARED.matches, values)):
                     shared += 1
-                    uncompacted += len(values) > 1
+                    uncompacted += has_siblings(state)
     return shared, uncompacted
 
 

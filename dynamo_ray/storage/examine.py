@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.versions.deltas import state_in
+from dynamo_ray.core.versions.duplicate_puts import has_siblings
 from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expired
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
@@ -148,7 +149,7 @@ def count_data(found: Recovery, now_ms: int) -> DataCounts:
                 kinds[version.kind] += 1
             counts.values += kinds[Kind.VALUE]
             counts.tombstones += kinds[Kind.TOMBSTONE]
-            counts.siblings += kinds[Kind.VALUE] > 1
+            counts.siblings += kinds[Kind.VALUE] > 1 and has_siblings(state)
     for owners in found.hints.values():
         counts.hints.update(owners_in(owners))
     return counts

@@ -195,6 +195,11 @@ def value_versions(state: bytes) -> list[Version]:
     return list(latest.values())
 
 
+def has_siblings(state: bytes) -> bool:
+    """Return whether `state` has values of several puts, expired or not, that no put replaced."""
+    return len(value_versions(visible_state(state, now_ms=0))) > 1
+
+
 def with_mark(state: bytes, mark: Dot) -> bytes:
     before = decode(state)
     vector = {**before.clock.vector, mark.writer: mark.counter}

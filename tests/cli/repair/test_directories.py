@@ -14,12 +14,14 @@ import pytest
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.exact.ballots import Register, initial_acceptor_ids
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.versions.clock import Clock, Dot
+from dynamo_ray.core.versions.duplicate_puts import with_replaced
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.storage import identity, registers
 from dynamo_ray.storage.codec import Record
@@ -29,6 +31,7 @@ from dynamo_ray.storage.markers import mark_voted
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.store import Store
 from tests.cli.conftest import Command
+from tests.core import histories
 
 PARTITIONS = 8
 WRITER = b"w" * 30
@@ -115,6 +118,25 @@ def test_inspect_shows_identity_and_contents_of_data_directory(dr: Command, clus
     assert spans == [(1, 1, 1, 1), (2, 3, 2, 4)]
     text = dr("data", "inspect", str(cluster / "n1")).out.decode()
     assert "node n1" in text and "1 for n2" in text and "3 frames, positions 2 to 4" in text
+
+
+@pytest.mark.parametrize("prefix", [b"", SHARED.magic])
+def test_inspect_counts_no_duplicate_of_a_hedged_put_as_a_sibling(dr, cluster, prefix) -> None:
+    old = histories.version(histories.dot("a", 1), prefix + b"old")._replace(put_id=b"1" * 16)
+    new = histories.version(histories.dot("c", 1), prefix + b"new")._replace(put_id=b"2" * 16)
+    states = {
+        b"applied twice": histories.state(old, old._replace(dot=histories.dot("b", 1))),
+        b"outdated duplicate": with_replaced(histories.state(old, new), [old.put_id]),
+        b"conflict": histories.state(old, new),
+    }
+    disk = RealDisk(cluster / "n1")
+    store = Store.open(disk, options_for(identity.load(disk), boot_id(), 0))
+    store.recover()
+    store.new_incarnation(0, bytes(8))
+    store.append([Record(partition_of(k, PARTITIONS), k, held, b"") for k, held in states.items()])
+    store.close()
+    counts = dr("data", "inspect", str(cluster), "--json").json["nodes"][0]["counts"]
+    assert (counts["siblings"], counts["shared"]) == ((0, 3) if prefix else (1, 0))
 
 
 def test_inspect_verify_and_dry_run_repair_modify_no_file(dr: Command, cluster: Path) -> None:
