@@ -350,6 +350,19 @@ def filter_messages(pattern: type) -> None:
 
 
 @_falls_back(None)
+def print_messages_to_stderr() -> None:
+    """Make Ray print its messages for this driver, such as that of a dead machine, to stderr."""
+    worker = _ray("_private.worker")
+    original = getattr(worker.print_worker_logs, "__wrapped__", worker.print_worker_logs)
+
+    @wraps(original)
+    def to_stderr(data: object, print_file: object, *args: object, **options: object) -> None:
+        original(data, sys.stderr, *args, **options)
+
+    worker.print_worker_logs = to_stderr
+
+
+@_falls_back(None)
 def task_worker() -> object:
     """Return Ray's internal Worker object if this process runs tasks or an actor, or else None."""
     if not _ray().is_initialized():

@@ -57,6 +57,10 @@ def keep_quiet() -> None:
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"ray\.")
 
 
+def is_quiet() -> bool:
+    return bool(_defaults)
+
+
 def with_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments for `ray.init`: this module's defaults, overridden by `options`."""
     merged = {**_defaults, **options}

@@ -34,7 +34,7 @@ FALLBACKS = {
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_without keep_output_from_drivers filter_messages task_worker tell_driver"
-    " tell_ancestors_driver".split()
+    " tell_ancestors_driver print_messages_to_stderr".split()
 )
 
 

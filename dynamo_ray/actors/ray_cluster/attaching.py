@@ -20,6 +20,7 @@ from dynamo_ray.actors.ray_cluster.local_ray import (
     preserve_handlers,
     reachable,
 )
+from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.process_state import check_process, wanted_address
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
@@ -86,6 +87,7 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
         )
     wanted = reachable(_latest_local() if wanted == "auto" else wanted)
     keep_token_private()
+    protect_stdout()
     # By default Ray kills this process a minute after losing its head node, though the store works.
     os.environ.setdefault("RAY_gcs_rpc_server_reconnect_timeout_s", str(DAY_S))
     host, _, port = wanted.rpartition(":")

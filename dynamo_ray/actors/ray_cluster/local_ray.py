@@ -26,6 +26,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND, offline
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles.files import write_private
@@ -100,6 +101,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
     }
     atexit.register(_stop_local, temp_dir, os.getpid())
     keep_token_private(make=True)
+    protect_stdout()
     try:
         with preserve_handlers(), _loopback_only(), offline(bool(settings["include_dashboard"])):
             ray.init(address="local", **settings)

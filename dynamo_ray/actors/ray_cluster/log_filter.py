@@ -1,4 +1,4 @@
-"""Suppresses two Ray warnings that would mislead a user who starts a cluster.
+"""Keeps Ray's messages out of a command's data, and suppresses two misleading warnings.
 
 One suggests the out-of-memory killer when a member dies, though Ray restarts it and clients are
 unaffected. The other warns of many worker processes, which is normal: each member is a process.
@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from dynamo_ray.ray_compat import ray_internals
+from dynamo_ray.ray_compat import ray_internals, ray_options
 
 _DIED = re.compile(r"A worker died or was killed .*?Worker PID: (\d+)", re.DOTALL)
 _MANY = re.compile(r"^WARNING: \d+ PYTHON worker processes have been started on node")
@@ -32,3 +32,9 @@ def expect_members(pids: Iterable[int] = ()) -> None:
     """Hide two Ray warnings: that there are too many workers, and that one of `pids` has died."""
     _members.update(pids)
     ray_internals.filter_messages(_SkipPattern)
+
+
+def protect_stdout() -> None:
+    """In the command-line tool, move the messages that no option of Ray hides to stderr."""
+    if ray_options.is_quiet():
+        ray_internals.print_messages_to_stderr()
