@@ -75,11 +75,15 @@ def _runtime(world: World) -> dict[str, Any]:
 
     def monotonic() -> float:
         process = world.current
-        return world.now + (0.0 if process is None else process.monotonic_offset_s)
+        return world.now if process is None else process.time()
+
+    def uptime_s() -> float:
+        process = world.current
+        return world.now if process is None else process.uptime_s()
 
     def wall_s() -> float:
         process = world.current
-        return EPOCH_S + world.now + (0.0 if process is None else process.wall_offset_s)
+        return EPOCH_S + world.now if process is None else process.wall_s()
 
     def rng() -> Random:
         return world.stream("nobody") if world.current is None else world.current.rng
@@ -90,7 +94,7 @@ def _runtime(world: World) -> dict[str, Any]:
 
     return {
         "monotonic": monotonic,
-        "uptime_s": monotonic,
+        "uptime_s": uptime_s,
         "wall_s": wall_s,
         "wall_ms": lambda: int(wall_s() * 1000),
         "thread_s": lambda: 0.0,

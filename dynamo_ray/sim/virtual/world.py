@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from asyncio import events
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,6 +29,7 @@ from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
+from dynamo_ray.sim.virtual.clocks import MachineClocks
 from dynamo_ray.sim.virtual.times import EPOCH_MS, MILLISECOND
 
 T = TypeVar("T")
@@ -55,6 +56,12 @@ class ScheduledCall:
         return self.callback is None
 
 
+class Timer(ScheduledCall):
+    """A callback that is due by its process's monotonic clock, and so waits while that stands."""
+
+    __slots__ = ()
+
+
 class World:
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -64,6 +71,8 @@ class World:
         self.current: Process | None = None
         self.processes: list[Process] = []
         self.problems: list[str] = []
+        self.clocks: defaultdict[str, MachineClocks] = defaultdict(MachineClocks)
+        """The clocks of each host."""
         self._ready: deque[ScheduledCall] = deque()
         self._timers: list[tuple[float, int, ScheduledCall]] = []
         self._count = 0
@@ -198,6 +207,45 @@ class World:
         self.processes.append(process)
         return process
 
+    def freeze(self, host: str) -> Callable[[], None]:
+        """Stop a host and all its clocks, as a hypervisor does. Return the function that wakes it.
+
+        Its system clock then stays behind until `clocks[host].correct()`.
+        """
+        return self._stop(host, is_frozen=True)
+
+    def sleep(self, host: str) -> Callable[[], None]:
+        """Stop a host and only its monotonic clock. Return the function that wakes it."""
+        return self._stop(host, is_frozen=False)
+
+    def _stop(self, host: str, is_frozen: bool) -> Callable[[], None]:
+        clocks, began = self.clocks[host], self.now
+        assert not clocks.is_stopped, f"{host} is already frozen or asleep"
+        clocks.is_stopped = True
+        processes = [one for one in self.processes if one.host == host]
+        for process in processes:
+            process.hold("stopped")
+        timers = [
+            one for one in self._timers if type(one[2]) is Timer and one[2].process in processes
+        ]
+        taken = {count for _, count, _ in timers}
+        self._timers[:] = sorted(one for one in self._timers if one[1] not in taken)
+        is_woken = False
+
+        def wake() -> None:
+            nonlocal is_woken
+            if is_woken:
+                return
+            is_woken = True
+            clocks.on_woken(self.now - began, is_frozen)
+            for when, _, entry in sorted(timers):
+                self.schedule(when + self.now - began, entry)
+            for process in self.processes:
+                if process.host == host:
+                    process.release("stopped")
+
+        return wake
+
     def start(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         before = self.current
         self.enter(process)
@@ -263,6 +311,7 @@ class Process(asyncio.AbstractEventLoop):
         self.pid = 1000 + len(world.processes)
         self.monotonic_offset_s: float = BOOTED_S + self.rng.randrange(1000)
         self.wall_offset_s = 0.0
+        self.clocks = world.clocks[host]
         self.is_dead = False
         self.callback_s = 0.0
         """The mean virtual time that each callback takes, with an exponential distribution."""
@@ -277,6 +326,8 @@ class Process(asyncio.AbstractEventLoop):
         self.is_serving_inline = False
         self._readers: dict[int, Callable[[], None]] = {}
         self._signals: dict[int, Any] = {}
+        if self.clocks.is_stopped:
+            self.hold("stopped")
 
     def use_inline_serving(self) -> None:
         """Pass the input of future connections directly to the C fast path, if it is compiled."""
@@ -327,7 +378,7 @@ class Process(asyncio.AbstractEventLoop):
 
     @property
     def is_paused(self) -> bool:
-        return "paused" in self._holds
+        return "paused" in self._holds or self.clocks.is_stopped
 
     def pause(self) -> None:
         self.hold("paused")
@@ -355,10 +406,16 @@ class Process(asyncio.AbstractEventLoop):
         while self.due and not self.is_suspended:
             self.world.execute(self.due.popleft())
 
+    def uptime_s(self) -> float:
+        return self.world.now + self.monotonic_offset_s - self.clocks.uptime_lag_s
+
+    def wall_s(self) -> float:
+        return EPOCH_S + self.world.now + self.wall_offset_s - self.clocks.wall_lag_s
+
     # ---- the part of the event loop interface that dynamo_ray uses
 
     def time(self) -> float:
-        return self.world.now + self.monotonic_offset_s
+        return self.world.now + self.monotonic_offset_s - self.clocks.monotonic_lag_s
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
         entry = ScheduledCall(self, callback, args, context)
@@ -372,8 +429,8 @@ class Process(asyncio.AbstractEventLoop):
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        entry = ScheduledCall(self, callback, args, context)
-        at = when - self.monotonic_offset_s
+        entry = Timer(self, callback, args, context)
+        at = when - self.monotonic_offset_s + self.clocks.monotonic_lag_s
         if at <= self.world.now and when > self.time():
             # Rounding has lost the delay, and a caller that waits again would stop time for good.
             at = self.world.now + ulp(max(when, self.world.now))

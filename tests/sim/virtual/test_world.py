@@ -183,3 +183,29 @@ def test_timer_advances_the_clock_even_by_less_than_the_rounding_error() -> None
     pair.one.call_at(due, lambda: times.append(pair.one.time()))
     pair.world.run(1)
     assert times[0] >= due
+
+
+@pytest.mark.parametrize(
+    ("stop", "passed"), [(World.freeze, (5, 5, 5)), (World.sleep, (5, 65, 65))]
+)
+def test_stopped_host_runs_nothing_and_its_timers_wait(pair: Pair, stop: Any, passed: Any) -> None:
+    world, process, fired = pair.world, pair.other, list[Any]()
+
+    def clocks(of: Process) -> tuple[float, ...]:
+        return of.time(), of.uptime_s(), of.wall_s()
+
+    before = clocks(process)
+    process.call_later(5, lambda: fired.append(clocks(process)))
+    world.run(1)
+    wake = stop(world, "other")
+    pair.stream.write(b"sent meanwhile")
+    world.run(60)
+    assert not pair.receiver.received
+    wake()
+    world.run(3.9)
+    assert pair.receiver.received and not fired
+    world.run(0.2)
+    assert tuple(round(b - a, 3) for a, b in zip(before, fired[0], strict=True)) == passed
+    assert pair.process("other").wall_s() == process.wall_s(), "a restart sets no clock"
+    world.clocks["other"].correct()
+    assert process.wall_s() == pair.one.wall_s()
