@@ -12,8 +12,9 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from functools import partial
 from random import Random
 from typing import Any, NoReturn, TypeVar
 
@@ -22,7 +23,12 @@ from dynamo_ray.process.worker_thread import WorkerThread
 
 T = TypeVar("T")
 
-monotonic = time.monotonic
+# Lifetimes and deadlines must go on while the machine sleeps. The clock of `time.monotonic` and of
+# asyncio's timers does not, so never compare the two. The C code reads the same clock.
+monotonic: Callable[[], float] = time.monotonic
+if hasattr(time, "CLOCK_BOOTTIME"):
+    monotonic = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+uptime_s = monotonic  # the clock of a lock's holder, which tests let drift
 wall_s = time.time
 thread_s = time.thread_time  # processor time of the calling thread
 random_bytes = os.urandom
@@ -38,11 +44,6 @@ forks.on_fork(_random.seed)  # or all workers of a server would choose and back 
 
 def wall_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def uptime_s() -> float:
-    """Return monotonic time that includes time in suspend, if the system supports that."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def thread_times_s() -> tuple[float, float]:

@@ -11,9 +11,14 @@ static const FastPath *const FAST_PATHS[] = {&NODE_PATH, &COORDINATOR_PATH};
 
 /* ---- clocks */
 
+#ifndef CLOCK_BOOTTIME
+#define CLOCK_BOOTTIME CLOCK_MONOTONIC
+#endif
+
+/* The clock of `runtime.monotonic`, which goes on while the machine sleeps. */
 double system_monotonic(void) {
     struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
+    clock_gettime(CLOCK_BOOTTIME, &now);
     return (double)now.tv_sec + (double)now.tv_nsec * 1e-9;
 }
 

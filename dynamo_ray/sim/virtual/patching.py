@@ -73,10 +73,6 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
 def _runtime(world: World) -> dict[str, Any]:
     threads = world.threads
 
-    def monotonic() -> float:
-        process = world.current
-        return world.now if process is None else process.time()
-
     def uptime_s() -> float:
         process = world.current
         return world.now if process is None else process.uptime_s()
@@ -93,7 +89,7 @@ def _runtime(world: World) -> dict[str, Any]:
         return await process.network.connect(process, host, port)
 
     return {
-        "monotonic": monotonic,
+        "monotonic": uptime_s,
         "uptime_s": uptime_s,
         "wall_s": wall_s,
         "wall_ms": lambda: int(wall_s() * 1000),
