@@ -93,13 +93,15 @@ class Values:
 
     async def _write(self, rows: Sequence[ExactWrite]) -> set[bytes]:
         done, deadline = set[bytes](), asyncio.get_running_loop().time() + RETRY_FOR_S
+        refusals: list[ForgottenError] = []
         while rows:
-            with self._writes.ids(len(rows)) as ids:
+            with self._writes.ids(len(rows), refusals) as ids:
                 results = list(zip(rows, await self._sent(rows, ids, deadline), strict=True))
             answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
             done.update(row.key for row, one in answered if one.outcome == Outcome.DONE)
             # Ids are rejected if this client's time was behind. It is now corrected, so retry.
             rows = [row for row, one in results if isinstance(one, ForgottenError)]
+            refusals = [one for _, one in results if isinstance(one, ForgottenError)]
         return done
 
     async def _sent(

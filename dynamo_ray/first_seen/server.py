@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request
+from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request, usable_ms_in
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Refused
@@ -87,9 +87,11 @@ class FirstSeenRequests(Service):
             if isinstance(effect, Reply):
                 effect.to(effect.message)
             else:
-                request = self._request_for(log.prefix, effect)
-                expires = runtime.monotonic() + self._times.timeout_s
-                self._ask(request, expires, partial(self._on_reply, log, effect, request))
+                self._send(log, effect, runtime.monotonic() + self._times.timeout_s)
+
+    def _send(self, log: ChecksummedLog, effect: Access, expires: float) -> None:
+        request = self._request_for(log.prefix, effect)
+        self._ask(request, expires, partial(self._on_reply, log, effect, request, expires))
 
     def _request_for(self, log: bytes, effect: Access) -> ClientExact:
         if isinstance(effect, Read):
@@ -103,11 +105,20 @@ class FirstSeenRequests(Service):
         return self._client.start([put], runtime.wall_ms())
 
     def _on_reply(
-        self, log: ChecksummedLog, effect: Access, request: ClientExact, reply: ExactDone | Refused
+        self,
+        log: ChecksummedLog,
+        effect: Access,
+        request: ClientExact,
+        expires: float,
+        reply: ExactDone | Refused,
     ) -> None:
         if isinstance(effect, Append | WriteChecksum):
             self._client.finish(request.ids, reply, runtime.wall_ms())
         if isinstance(reply, ExactDone) and reply.failures:
+            if usable_ms := usable_ms_in(reply.failures[0]):  # at once, before other replies come
+                self._client.generator.on_refused([usable_ms], runtime.wall_ms())
+                self._send(log, effect, expires)
+                return
             reply = Refused(reply.failures[0].code, reply.failures[0].text)
         if isinstance(reply, Refused):
             is_checksum = isinstance(effect, WriteChecksum)

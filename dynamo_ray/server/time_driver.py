@@ -6,9 +6,10 @@ import json
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import isfinite
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_time import ClusterTime, readings_in
+from dynamo_ray.core.membership.cluster_time import TOLERANCE_S, ClusterTime, readings_in
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_CLOCK, STATUSED
@@ -32,6 +33,8 @@ class TimeDriver:
         self._followed: tuple[object, object] = None, None
         self._turns: deque[bytes] = deque()  # the nodes whose release can answer
         self._next_s = 0.0
+        self._round = 0  # that of `machine` in which all nodes were last asked
+        self._leads_s: dict[bytes, float] = {}  # each node's monotonic clock minus this one's
 
     def wall_ms(self) -> int:
         """Return the time by which versions are dated and expire."""
@@ -50,10 +53,8 @@ class TimeDriver:
 
     def report(self) -> dict[str, Any]:
         """Return the answer to a member that asks for this one's clock."""
-        settled = self.machine.settled
-        settled_s = None if settled is None else runtime.monotonic() + settled
         left_s = max(0.0, self.machine.probation_until_s - runtime.monotonic())
-        return {"clock_s": runtime.wall_s(), "settled_s": settled_s, "probation_s": left_s}
+        return {"clock_s": runtime.wall_s(), "settled_s": self._settled_s(), "probation_s": left_s}
 
     def on_placement(self, placement: Placement) -> None:
         view, members = placement.view, placement.ring.members
@@ -63,6 +64,7 @@ class TimeDriver:
         nodes = [member.node for member in members]
         self.machine.on_nodes({n: records[n].host if n in records else n for n in nodes})
         self._update()
+        self._leads_s = {node: one for node, one in self._leads_s.items() if node in self._peers}
         known = set(self._turns)
         levels = {node: published_level(records[node]) for node in self._peers if node in records}
         self._turns = deque(node for node, one in levels.items() if one >= Level.EARLY_REMOVAL)
@@ -72,10 +74,7 @@ class TimeDriver:
 
     def on_tick(self, now_s: float) -> None:
         if self.machine.has_jumped(_own_offset()):
-            self.machine.on_jump()
             self._update()
-            for node in self._turns:
-                self.ask(node)
         elif now_s >= self._next_s:
             self._next_s = now_s + EVERY_S
             self._update()
@@ -83,29 +82,60 @@ class TimeDriver:
                 self._turns.rotate()
                 self.ask(self._turns[0])
 
+    def on_heard(self, node: bytes) -> None:
+        """Exchange the time with a node whose pings show that its machine or this one stood still.
+
+        The request precedes all that this member sends once it stops suspecting the node.
+        """
+        peer = self._peers.get(node)
+        if peer is not None and (connection := peer.connection) is not None:
+            lead_s = connection.remote_ms / 1000 - connection.heard_at
+            if abs(lead_s - self._leads_s.setdefault(node, lead_s)) > TOLERANCE_S:
+                self._leads_s[node] = lead_s
+                self.ask(node)
+
+    def on_asked(self, request: list[Any]) -> None:
+        """Take the settled time from another member's request for this one's clock."""
+        match request:
+            case [what, float(settled_s)] if what == STATUS_CLOCK and isfinite(settled_s):
+                self.machine.on_told(settled_s - runtime.monotonic())
+                self._update()
+
     def ask(self, node: bytes) -> None:
         peer = self._peers.get(node)
         if peer is None or not peer.connected or node not in self._turns:
             self.machine.on_lost(node)
             return
-        on_reply = partial(self._on_reply, node, runtime.monotonic())
-        on_lost = self.machine.on_lost
-        peer.call(STATUS, (STATUS_CLOCK,), on_reply, lambda _: on_lost(node), timeout_s=TIMEOUT_S)
+        on_reply = partial(self._on_reply, node, self.machine.round, runtime.monotonic())
+        on_lost, request = self.machine.on_lost, (STATUS_CLOCK, self._settled_s())
+        peer.call(STATUS, request, on_reply, lambda _: on_lost(node), timeout_s=TIMEOUT_S)
 
-    def _on_reply(self, node: bytes, sent_s: float, kind: int, fields: list[Any]) -> None:
+    def _on_reply(
+        self, node: bytes, round_: int, sent_s: float, kind: int, fields: list[Any]
+    ) -> None:
         report = json.loads(fields[0]) if kind == STATUSED else {}
         if "clock_s" not in report:  # the node has returned to an earlier release
             self.machine.on_lost(node)
             return
-        clock, settled = readings_in(report, sent_s, runtime.monotonic())
-        self.machine.on_reading(node, clock, settled, sent_s + report["probation_s"])
-        if not self.machine.has_jumped(_own_offset()):  # else the next tick asks all nodes again
+        if round_ == self.machine.round:
+            clock, settled = readings_in(report, sent_s, runtime.monotonic())
+            self.machine.on_reading(node, clock, settled, sent_s + report["probation_s"])
             self._update()
         self.on_report(node, report)
 
+    def _settled_s(self) -> float | None:
+        settled = self.machine.settled
+        return None if settled is None else runtime.monotonic() + settled
+
     def _update(self) -> None:
-        self.machine.update(runtime.monotonic(), _own_offset())
+        if self.machine.has_jumped(own := _own_offset()):
+            self.machine.on_jump()
+        self.machine.update(runtime.monotonic(), own)
         self.on_update()
+        if self._round != self.machine.round:
+            self._round = self.machine.round
+            for node in self._turns:
+                self.ask(node)
 
 
 def _own_offset() -> float:

@@ -146,7 +146,7 @@ def test_clock_that_all_members_share_destroys_nothing_if_it_is_wrong_for_a_minu
 def test_new_node_computes_no_expiry_before_it_has_compared_its_clock(native, waits, monkeypatch):
     with simulated(native=native, inline_serving=native, heartbeat_s=0.1, suspect_s=0.6) as store:
         if not waits:
-            monkeypatch.setattr("dynamo_ray.server.node.server.COMPARE_CLOCK_S", 0)
+            monkeypatch.setattr("dynamo_ray.core.membership.cluster_time.COMPARE_CLOCK_S", 0)
         first, *others = store.nodes
         for other in others:
             store.cluster.network.cut(first.name, other.name)
@@ -183,7 +183,7 @@ def test_sessions_expire_for_good_after_all_clocks_were_set_back():
 @pytest.mark.parametrize("has_probation", [True, False])
 def test_cluster_that_starts_before_its_clocks_are_set_keeps_its_values(has_probation, monkeypatch):
     if not has_probation:
-        monkeypatch.setattr("dynamo_ray.server.node.server.PROBATION_S", 0)
+        monkeypatch.setattr("dynamo_ray.core.membership.cluster_time.PROBATION_S", 0)
     with nullcontext() if has_probation else pytest.raises(AssertionError), simulated() as store:
         store.put(b"k", b"v", ttl_s=1800)
         store.put(b"short", b"v", ttl_s=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from dynamo_ray.core.client.exact import (
     ExactClient,
     is_id_refused,
     read_request,
+    usable_ms_in,
 )
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.client.window import KEY_WEIGHT
@@ -41,6 +43,9 @@ new_result = partial(tuple.__new__, ExactResult)  # skips the constructor's Pyth
 
 class ForgottenError(OperationTimeoutError):
     """Nodes rejected a write's id as too old to deduplicate. The client retries with a new id."""
+
+    usable_ms = 0
+    """The timestamp that the key accepts, or 0 if the nodes did not name one."""
 
 
 class ExactGets(GetOperations):
@@ -91,7 +96,9 @@ class ExactWrites(OperationKind):
         self.client = ExactClient(runtime.random_bytes(CLIENT_BYTES))
         self.generator = self.client.generator
 
-    def ids(self, count: int) -> OpenIds:
+    def ids(self, count: int, refusals: Iterable[ForgottenError] = ()) -> OpenIds:
+        """Reserve ids for `count` writes. Pass the `refusals` of their last ids, if any."""
+        self.generator.on_refused([one.usable_ms for one in refusals], runtime.wall_ms())
         return OpenIds(self.client, count)
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
@@ -108,11 +115,15 @@ class ExactWrites(OperationKind):
 
     def error_of(self, failure: Failure) -> DynamoError:
         if failure.code in OUTCOME_UNKNOWN:
+            # The refusal of a resent write's id has a timestamp in place of the quorum.
+            required = failure.required if failure.required <= self._settings.n else 0
             return OperationTimeoutError(
-                failure.required, failure.received, True, failure.text, MAYBE_APPLIED
+                required, failure.received, True, failure.text, MAYBE_APPLIED
             )
         if is_id_refused(failure):
-            return ForgottenError(0, 0, False, failure.text)
+            error = ForgottenError(0, 0, False, failure.text)
+            error.usable_ms = usable_ms_in(failure)
+            return error
         return error_of_key(failure, True, self._settings.limits, self._traffic.retry_after_s)
 
     def error_of_request(self, refused: Refused) -> DynamoError:

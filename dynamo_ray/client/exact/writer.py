@@ -65,9 +65,10 @@ class ExactWriter:
                     result = (
                         new_result(await sent) if sent else await writes.add(row, options, client)
                     )
-                except ForgottenError:
+                except ForgottenError as error:
                     if tries >= FORGOTTEN_TRIES:
                         raise
+                    generator.on_refused([error.usable_ms], runtime.wall_ms())
                 except OperationTimeoutError as error:
                     if not is_repeated or not error.maybe_applied:
                         raise
@@ -113,15 +114,15 @@ class ExactWriter:
         """Send `writes`, one per linearizable key, and return their results or errors in order."""
         shared, in_flight, options = self._prepare(timeout_s)
         results: dict[Key, Any] = {}
-        left = list(writes)
+        left, refusals, tries = list(writes), list[ForgottenError](), 0
         with in_flight:
-            for _ in range(FORGOTTEN_TRIES):
-                if not left:
-                    break
-                with shared.exact_writes.ids(len(left)) as ids:
+            while left and tries < FORGOTTEN_TRIES:
+                with shared.exact_writes.ids(len(left), refusals) as ids:
                     columns = *zip(*[writes[key] for key in left], strict=True), ids
                     outcomes = await shared.exact_writes.many(columns, options)
                 results.update(zip(left, outcomes, strict=True))
+                refusals = [one for one in outcomes if isinstance(one, ForgottenError)]
+                tries += len(refusals) == len(left)  # keys may need ids of different days
                 left = [key for key in left if isinstance(results[key], ForgottenError)]
         return [
             refusal_of(one, writes[key], key) or one

@@ -21,7 +21,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.ids import CLIENT_BYTES, ID_BYTES, SET_BACK_MS, IdGenerator
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
+from dynamo_ray.core.messages.exact import MAX_AHEAD_MS, ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import TRANSIENT, Code, Failure, Refused
 
 MAX_KEYS = 250  # in one request
@@ -37,6 +37,12 @@ def may_retry(code: int, is_write: bool) -> bool:
 def is_id_refused(failure: Failure) -> bool:
     """Return whether a write failed because its operation id's timestamp was out of range."""
     return failure.code == Code.EXPIRED
+
+
+def usable_ms_in(failure: Failure) -> int:
+    """Return the timestamp that a key wants in place of a refused id's, or 0 if it names none."""
+    is_timestamp = failure.required > MAX_AHEAD_MS  # and not the size of a quorum
+    return failure.required if is_timestamp and is_id_refused(failure) else 0
 
 
 def failures_of(reply: ExactDone | Refused, count: int) -> Sequence[Failure]:

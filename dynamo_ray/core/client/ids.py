@@ -97,6 +97,19 @@ class IdGenerator:
         starts_ms = [*self._open, *self._open_in_threads.values()]  # each is copied atomically
         return min(starts_ms) if starts_ms else latest_ms
 
+    def on_refused(self, usable_ms: Iterable[int], wall_ms: int) -> None:
+        """Make the very next ids suit keys that have refused others, and named these timestamps.
+
+        A wrong clock can leave keys days apart. The ids then suit the earliest of them.
+        """
+        if not (times_ms := sorted(filter(None, usable_ms))):  # earlier releases name none
+            return
+        limit_ms = times_ms[0] + MAX_AHEAD_MS // 2
+        least_ms = max(one for one in times_ms if one <= limit_ms)
+        if not least_ms <= max(self._latest_ms, wall_ms + self._offset_ms(wall_ms)) <= limit_ms:
+            self._ahead_ms, self._latest_ms = least_ms - wall_ms, least_ms
+            self._learned_at = wall_ms
+
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:
         """Adjust the timestamps of future operation ids to the cluster's time, `cluster_ms`.
 

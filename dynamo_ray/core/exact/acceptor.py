@@ -12,7 +12,7 @@ promised for every key of the partition. See the rule fsynced-votes in docs/inte
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
-from itertools import chain, compress, groupby
+from itertools import chain, compress, groupby, islice
 from operator import itemgetter
 
 from dynamo_ray.core.exact.ballots import (
@@ -83,7 +83,7 @@ class Acceptor:
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.timers = Timers()
         self.wall_offset_ms: int | None = None
-        """The wall time minus the monotonic time, or None until it is known."""
+        """The settled time minus the monotonic time, or None until it is known."""
         self.clock: LeaseClock | None = None
         """The clock that dates leases, or None unless most machines agree on the time."""
         self.prolonged = 0
@@ -331,6 +331,7 @@ class Acceptor:
         first = self.timers.ttl_start((partition, key))
         if first is None or first[0] != since:
             first = since, now_ms, False
+            self._awaiting_clock.pop((partition, key), None)
             if has_no_margin(content) and not is_new:
                 # After a restart or a transfer, only the wall time tells how much has passed.
                 if self.wall_offset_ms is None:
@@ -340,7 +341,7 @@ class Acceptor:
             elif not is_new:
                 first = self._resumed((partition, key), since, now_ms, now_ms)
             self.timers.start_ttl((partition, key), first)
-        elif first[2] and self.clock and is_dated(since):
+        elif first[2] and self.clock and (partition, key) in self._awaiting_clock:
             first = self._resumed((partition, key), since, first[1], now_ms)
             self.timers.start_ttl((partition, key), first)
         return max(0, now_ms - first[1])  # this node's own votes can carry an earlier time
@@ -350,6 +351,7 @@ class Acceptor:
 
     def _resumed(self, place: KeyRef, since: bytes, seen_ms: int, now_ms: int) -> TtlStart:
         """Return the start of a lease that was written some time before this node saw it."""
+        self._awaiting_clock.pop(place, None)
         if not is_dated(since):
             self.prolonged += 1
             return since, seen_ms, False
@@ -360,7 +362,8 @@ class Acceptor:
             return since, seen_ms, True
         age_ms, may_be_older = self.clock.age_ms(since, now_ms)
         self.prolonged += may_be_older
-        return since, min(seen_ms, now_ms - age_ms), False
+        # A proposer that has just been frozen dates too early, so an owner's own timer overrules.
+        return since, min(seen_ms, now_ms - age_ms), True
 
     def resume_leases(self, now_ms: int) -> None:
         """Correct the timers of some leases that this node met before it knew the time."""
@@ -369,9 +372,9 @@ class Acceptor:
             if self._clock_due_ms is not None and now_ms >= self._clock_due_ms:
                 self.prolonged, self._clock_due_ms = self.prolonged + len(waiting), None
             return
-        for _ in range(min(len(waiting), LEASES_PER_TICK)):
-            (partition, key), _ = waiting.popitem()
+        for partition, key in list(islice(reversed(waiting), LEASES_PER_TICK)):
             self.age_ms(partition, key, self.register(partition, key).content, now_ms)
+            waiting.pop((partition, key), None)
             self.registers.changed[key] = partition
         if not waiting:
             waiting.clear()  # frees the dict's table

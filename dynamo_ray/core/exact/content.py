@@ -65,7 +65,8 @@ class ExactOperation(NamedTuple):
 class Result(NamedTuple):
     """The result of a linearizable operation: its outcome, and the key's version number and value.
 
-    The outcome is None if the operation was refused as too old to be checked for duplicates.
+    The outcome is None if the operation was refused for its id: one that is too old to be checked
+    for duplicates, or too far ahead.
     """
 
     outcome: Outcome | None
@@ -265,6 +266,28 @@ def _may_be_forgotten(content: Content, id_: bytes) -> bool:
 def oldest_usable_ms(content: Content, id_: bytes) -> int:
     """Return the timestamp before which a key refuses new ids of the client that made `id_`."""
     return max(int(TIME.unpack_from(content.forgotten)[0]), _settled_ms(content.done, id_))
+
+
+def usable_ms(content: Content, id_: bytes, wall_ms: int) -> int:
+    """Return the timestamp at which the client that made `id_` should write the key again."""
+    # An id that is only just usable would be too old again by the time that it reaches a busy key.
+    recent_ms = min(
+        max((row[0] for row in ENTRY_TIMES.iter_unpack(content.done)), default=0),
+        TIME.unpack_from(content.forgotten)[0] + ID_RETENTION_MS,
+    )
+    return int(max(wall_ms, oldest_usable_ms(content, id_) + 1, recent_ms))
+
+
+def is_ahead_of_key(content: Content, id_: bytes, wall_ms: int) -> bool:
+    """True if a new operation's id is over a day ahead of both `wall_ms` and the key's old ids.
+
+    A wrong clock may have left a key that refuses all ids before some day in the future. Those ids
+    may have been used, so the key goes on from there (rule usable-ids).
+    """
+    if not is_ahead(id_, wall_ms) or _stored_result(content, id_) is not None:
+        return False
+    oldest_ms = oldest_usable_ms(content, id_)
+    return oldest_ms < wall_ms + MAX_AHEAD_MS // 2 or is_ahead(id_, oldest_ms)
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:

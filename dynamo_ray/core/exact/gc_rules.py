@@ -15,6 +15,8 @@ from dynamo_ray.core.exact.acceptor import Acceptor, Removed
 from dynamo_ray.core.exact.ballots import content_in, split_register
 from dynamo_ray.core.exact.bulk_rules import observed_age_ms, promise_unlogged
 from dynamo_ray.core.exact.content import (
+    MAX_AHEAD_MS,
+    TIME,
     decode_content,
     expired,
     has_no_margin,
@@ -141,6 +143,16 @@ class GarbageRules:
         return acceptor.forget(acceptor.registers.updates_of(deletions), removed)
 
 
+def is_pushed_ahead(acceptor: Acceptor, partition: int, content: bytes, after_ms: int) -> bool:
+    """Return whether a key's ids are after `after_ms` only because its partition's watermark is.
+
+    Such ids say nothing about its age. Removing it does no more harm than a wrong clock has done.
+    """
+    watermark_ms: int = TIME.unpack_from(acceptor.meta(partition).watermark.id)[0]
+    written_ms = last_write_ms(content)
+    return after_ms < min(watermark_ms, written_ms) and written_ms <= watermark_ms + MAX_AHEAD_MS
+
+
 def _examine(acceptor: Acceptor, place: KeyRef, timing: Timing) -> tuple[Garbage, int, int] | None:
     """Return (kind of garbage, ms until removal is due, grace period in ms) for a key, or None.
 
@@ -158,6 +170,9 @@ def _examine(acceptor: Acceptor, place: KeyRef, timing: Timing) -> tuple[Garbage
         return Garbage.PROMISE, -turn_ms, turn_ms
     old_ms = min(last_write_ms(content) + 1 - timing.old_before_ms, MAX_WAIT_MS)
     if not ttl_ms:
+        if is_pushed_ahead(acceptor, partition, content, timing.old_before_ms + 2 * turn_ms):
+            wait_ms = (rank + 1) * turn_ms  # counted from its last change, as for a promise
+            return Garbage.TOMBSTONE, -wait_ms, wait_ms
         return Garbage.TOMBSTONE, old_ms, rank * turn_ms
     wait_ms = min(lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms, MAX_WAIT_MS)
     # A busy node keeps a small value until its tombstone would be due too. The other owners cannot

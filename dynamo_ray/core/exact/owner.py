@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.bulk_rules import BulkRules
-from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.exact.content import NO_ID, TIME, decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.gc_rules import GarbageRules
@@ -26,6 +26,7 @@ from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
+from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, Reply, ReplyTo, Send
 from dynamo_ray.core.messages.exact import FetchExact, Operate
@@ -149,6 +150,11 @@ class ExactOwner:
     def is_old_tombstone(self, content: bytes) -> bool:
         return self._remover.is_old(content)
 
+    def ids_ahead_ms(self) -> int:
+        """Return how far the latest watermark of this node's partitions is ahead of the time."""
+        ids = (self.acceptor.meta(one).watermark.id for one in self.acceptor.voting)
+        return int(TIME.unpack_from(max(ids, default=NO_ID))[0]) - self.proposer.wall_ms
+
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._recovery.accept_loss(partitions)
 
@@ -259,8 +265,12 @@ class ExactOwner:
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
         return self.route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
+    def on_time(self, clock: LeaseClock | None, wall_offset_ms: int) -> None:
+        """Take the clock for leases, and the settled time minus the monotonic time."""
+        self.acceptor.clock, self.acceptor.wall_offset_ms = clock, wall_offset_ms
+
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        self.proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
+        self.acceptor.wall_offset_ms = wall_ms - now_ms
         # Repeated at every tick, in case an earlier call's record was rolled back.
         out: list[Effect] = [*self.acceptor.on_placement(self._placement)]
         if self.acceptor.founding and self._founded_at is None:

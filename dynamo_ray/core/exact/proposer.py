@@ -27,14 +27,13 @@ from dynamo_ray.core.exact.content import (
     apply,
     decode_content,
     expired,
-    is_ahead,
+    is_ahead_of_key,
     pruned,
     remaining_ms,
 )
 from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import (
-    CLOCK_AHEAD,
     PendingOperation,
     PendingRequest,
     operation_at,
@@ -129,7 +128,12 @@ class Proposer:
         self._outbox: list[PaxosRound] = []
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
-        self.wall_ms = 0
+
+    @property
+    def wall_ms(self) -> int:
+        """The settled time, or 0 if the node has not been told it yet."""
+        offset_ms = self._acceptor.wall_offset_ms
+        return 0 if offset_ms is None else self.now_ms + offset_ms
 
     @property
     def quorum(self) -> int:
@@ -170,9 +174,7 @@ class Proposer:
         out: list[Effect] = []
         for row, place in zip(rows, places, strict=True):
             one = PendingOperation(request, row, operation_at(message, row))
-            if is_ahead(one.operation.id, self.wall_ms):
-                out += one.fail(Code.EXPIRED, 0, 0, CLOCK_AHEAD, self.wall_ms)
-            elif row in refused:
+            if row in refused:
                 out += one.fail(Code(refused[row].code), 0, 0, refused[row].text)
             else:
                 self._queues.setdefault(place, deque()).append(one)
@@ -447,7 +449,7 @@ class Proposer:
         assert self._rounds[current.place] is current and len(current.votes) >= self.quorum
         del self._rounds[current.place]
         for one, answer, left_ms in current.results:
-            out += one.end(answer, left_ms, current.content)
+            out += one.end(answer, left_ms, current.content, self.wall_ms)
         self._begin_next(current.place, out)
 
     def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:
@@ -457,7 +459,10 @@ class Proposer:
             operation = one.operation
             if floor or operation.ttl_ms:
                 operation = operation._replace(floor=floor, date=self._acceptor.date(self.now_ms))
-            after, answer = apply(content, operation)
+            if is_ahead_of_key(content, operation.id, self.wall_ms):
+                after, answer = content, Result(None)
+            else:
+                after, answer = apply(content, operation)
             if after is not content:
                 current.applied.append(one)
                 content = after

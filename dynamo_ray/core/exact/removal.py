@@ -22,7 +22,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content, expired, has_value, last_write_ms
-from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Tombstones
+from dynamo_ray.core.exact.gc_rules import Garbage, GarbageRules, Tombstones, is_pushed_ahead
 from dynamo_ray.core.exact.proposer import PaxosPhase, latest_content
 from dynamo_ray.core.exact.registers import KeyRef, Keys
 from dynamo_ray.core.membership.ring import Ring
@@ -270,7 +270,7 @@ class Remover:
         suffix = proposer.next_ballot(b"")
         for place in places:
             _, ids, _, accepted, content = self._own_item(*place)
-            if kind is Garbage.TOMBSTONE and self.is_old(content):
+            if kind is Garbage.TOMBSTONE and self._is_due(place[0], content):
                 proposer.take_prepared(place, accepted, ids)
                 reads.append((place, ids, NO_BALLOT, accepted, content))
                 continue
@@ -286,6 +286,13 @@ class Remover:
             PaxosPhase.PREPARING: prepares,
             PaxosPhase.ACCEPTING: accepts,
         }
+
+    def _is_due(self, partition: int, content: bytes) -> bool:
+        """Return whether a key that the collector has queued as a tombstone may be removed."""
+        if not content or has_value(content):
+            return False
+        wall_ms = self._proposer.wall_ms
+        return self.is_old(content) or is_pushed_ahead(self._acceptor, partition, content, wall_ms)
 
     def is_old(self, content: bytes) -> bool:
         """True if `content` is a tombstone whose last write is too old for a client to retry."""

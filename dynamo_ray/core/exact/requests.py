@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dynamo_ray.core.exact.content import TIME, Content, ExactOperation, Result, oldest_usable_ms
+from dynamo_ray.core.exact.content import (
+    TIME,
+    Content,
+    ExactOperation,
+    Result,
+    is_ahead_of_key,
+    oldest_usable_ms,
+    usable_ms,
+)
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
@@ -58,22 +66,19 @@ class PendingOperation:
     is_proposed: bool = False  # it was sent in a Paxos accept, so it may take effect
     is_finished: bool = False
 
-    def fail(
-        self, code: Code, required: int, received: int, text: str = "", clock: int = 0
-    ) -> list[Reply]:
+    def fail(self, code: Code, required: int, received: int, text: str = "") -> list[Reply]:
         """Report the operation as failed with `code`, or as UNKNOWN if it may still take effect.
 
         `required` is the quorum size, and `received` is the number of owners that could vote.
-        `clock` is this node's wall time in ms, sent to a client whose clock is too far ahead.
         """
         if self.is_finished:
             return []
         self.is_finished = True
         if self.is_proposed:
             code = Code.UNKNOWN
-        return self.request.on_failure(Failure(self.row, code, required, received, text), clock)
+        return self.request.on_failure(Failure(self.row, code, required, received, text), 0)
 
-    def end(self, result: Result, left_ms: int, content: Content) -> list[Reply]:
+    def end(self, result: Result, left_ms: int, content: Content, wall_ms: int) -> list[Reply]:
         """Record the operation's result. Return the request's reply if it is now complete.
 
         `left_ms` is the value's remaining TTL, and `content` is what the key now holds.
@@ -85,9 +90,14 @@ class PendingOperation:
         (clock,) = TIME.unpack_from(max(content.forgotten, self.operation.id))
         if result.outcome is not None:
             return self.request.on_result(self.row, result, left_ms, clock)
-        code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED
-        clock = max(clock, oldest_usable_ms(content, self.operation.id))
-        return self.request.on_failure(Failure(self.row, code, 0, 0, TOO_OLD), clock)
+        id_ = self.operation.id
+        again_ms, text = usable_ms(content, id_, wall_ms), TOO_OLD
+        clock = max(clock, oldest_usable_ms(content, id_))
+        if is_ahead_of_key(content, id_, wall_ms):
+            clock, text = again_ms, CLOCK_AHEAD
+        if self.is_proposed:
+            return self.request.on_failure(Failure(self.row, Code.UNKNOWN, 0, 0, text), clock)
+        return self.request.on_failure(Failure(self.row, Code.EXPIRED, again_ms, 0, text), clock)
 
 
 def operation_at(message: Operate, row: int) -> ExactOperation:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_ray.core.membership.cluster_time import TOLERANCE_S, Reading
+from dynamo_ray.core.membership.cluster_time import TOLERANCE_S, ClusterTime, Reading
 
 DATED = 1 << 47  # no operation id has this bit, because owners refuse ids from the far future
 SEVERAL_MACHINES = (1 << 32) - 1
@@ -25,6 +25,12 @@ def is_dated(since: bytes) -> bool:
 class LeaseClock(NamedTuple):
     agreed: Reading
     is_one_machine: bool
+
+    @classmethod
+    def of(cls, time: ClusterTime) -> LeaseClock | None:
+        """Return the clock that dates leases, or None unless most machines agree on the time."""
+        agreed = time.agreed()
+        return agreed and cls(agreed, time.machines == 1)
 
     def wall_ms(self, now_ms: int) -> int:
         return now_ms + int(self.agreed.high * 1000)

@@ -4,7 +4,8 @@ It refuses requests that have expired or assume another ring version. It applies
 delays each reply until the changes are as durable as configured. Timer ticks drive the background
 work: hinted handoff, tombstone removal, anti-entropy and replica transfers.
 
-In this module, `now_ms` is monotonic time and `wall_ms` is wall time.
+In this module, `now_ms` is monotonic time and `wall_ms` is the cluster's time. A tick has the
+settled one (core/membership/cluster_time.py).
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any, Never
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.watches import OwnerWatches
 from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.membership.cluster_time import ClusterTime
+from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import (
@@ -449,6 +452,12 @@ class Node:
         self.replica.on_incarnation(incarnation)
         if self.exact is not None:
             self.exact.on_incarnation(incarnation)
+
+    def on_time(self, time: ClusterTime, now_s: float) -> None:
+        """Follow the cluster's time, which has been updated at the monotonic time `now_s`."""
+        self.replica.knows_time = time.is_known(now_s)
+        if self.exact is not None:
+            self.exact.on_time(LeaseClock.of(time), time.settled_ms(now_s) - int(now_s * 1000))
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[NodeEffect]:
         self._now_ms, self._wall_ms = now_ms, wall_ms

@@ -30,7 +30,8 @@ static bool examine_content(const Examiner *self, Place place, const Content *he
     if (written_ms > MAX_MS || held->ttl_ms > MAX_MS) return false;
     long long old_ms = (long long)written_ms + 1 - self->old_before_ms;
     *found = (Finding){OLD_TOMBSTONE, old_ms, rank * self->turn_ms};
-    if (held->value.ptr == NULL) return true;
+    /* Python checks a tombstone from the future against the partition's watermark. */
+    if (held->value.ptr == NULL) return old_ms <= 2 * self->turn_ms + 1;
 
     const Timer *timer = ttl_timer(self->acceptor.timers, place, held->since);
     if (timer == NULL) return false;

@@ -8,9 +8,10 @@ from typing import Any
 
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.messages.repair import Copied
-from dynamo_ray.core.repair.backed_up import NO_BACKUP, UNKNOWN
+from dynamo_ray.core.repair.backed_up import NO_BACKUP, ROUNDING_MS, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 from dynamo_ray.native.columns import highest_writers
+from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node.log_driver import LogDriver
 
@@ -31,6 +32,9 @@ class BackupDriver:
         self._unaware: set[bytes] = set()  # the nodes that have no record either
         self._saving = asyncio.Lock()
         self._next_s = 0.0
+        # A tombstone with an earlier date would leave before the grace of that backup has ended.
+        backup_s = (self._record.last_ms - ROUNDING_MS) / 1000
+        member.time.machine.on_stored(backup_s - runtime.monotonic())
 
     def report(self) -> dict[str, Any]:
         return {"backups": self._record.encode().hex()}
@@ -48,7 +52,8 @@ class BackupDriver:
         )
         if is_mixed or is_lost or self._has_gap:
             self._assume_backup()
-            self._has_gap = is_mixed or not self._dots.begun or not self._member.time.offset_s
+            is_dated = self._member.time.machine.is_compared
+            self._has_gap = is_mixed or not self._dots.begun or not is_dated
         if now_s >= self._next_s and not self._has_gap_on_disk():
             self._next_s = now_s + SAVE_EVERY_S
             if (

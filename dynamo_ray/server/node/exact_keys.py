@@ -15,17 +15,21 @@ from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node.census import Census, scan_registers
 from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
-from dynamo_ray.server.member import Member, monotonic_ms, wall_ms
+from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.storage.errors import StorageError
 
 WARN_EVERY_MS = 60_000
+DAY_MS = 86_400_000
+IDS_AHEAD = (
+    "a wrong clock has dated some exact keys up to {days} days ahead, so their writes take longer"
+    " until the time has caught up; nothing is lost, and you need do nothing"
+)
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -40,7 +44,6 @@ class ExactKeyDriver:
         self._waiting: list[PersistVotes] = []
         """Log records with Paxos votes, held back until the marker file VOTED has been written."""
         self._synced = self._next_warning_ms = 0
-        member.time.on_update = self._on_time
         self._has_lost_view = not registers.is_new and not log.storage.had_view
         self.owner: ExactOwner | None = None
         """The Paxos state machine for linearizable keys, or None until this node starts voting."""
@@ -53,11 +56,10 @@ class ExactKeyDriver:
         if self._has_lost_view:
             doubted_partitions = frozenset(range(placement.ring.partitions))
         self.owner = ExactOwner(member.me, member.settings, placement, registers.maps)
-        self.owner.acceptor.wall_offset_ms = wall_ms() - monotonic_ms()
-        self._on_time()
         begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
         self.blocks_view_save = self._has_lost_view and bool(begun)
         self._log.node.begin_exact(self.owner)
+        member.time.on_update()
         if incarnation:
             self.owner.on_incarnation(incarnation)
         self._log.perform(begun)
@@ -102,15 +104,13 @@ class ExactKeyDriver:
             )
             acceptor.prolonged, self._next_warning_ms = 0, monotonic_ms() + WARN_EVERY_MS
 
-    def _on_time(self) -> None:
-        if self.owner is not None:
-            time = self._member.time.machine
-            agreed = time.agreed()
-            self.owner.acceptor.clock = agreed and LeaseClock(agreed, time.machines == 1)
+    def advice(self) -> list[str]:
+        ahead_ms = self.owner.ids_ahead_ms() if self.owner is not None else 0
+        return [IDS_AHEAD.format(days=round(ahead_ms / DAY_MS))] if ahead_ms > DAY_MS else []
 
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
-        live = self._census.count(wall_ms()).status()
+        live = self._census.count(self._member.time.wall_ms()).status()
         healer = self._log.node.healer
         healing = healer.status() if healer is not None else {"unhealed": 0, "healed": 0}
         metadata = self.owner.acceptor.metadata.values() if self.owner is not None else ()

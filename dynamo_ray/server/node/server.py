@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.cluster_time import PROBATION_S
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
@@ -70,7 +69,6 @@ from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
-COMPARE_CLOCK_S = 5.0
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 UNSENT = Refused(Code.NOT_READY, "the node is not connected; try another node")
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
@@ -116,10 +114,9 @@ class NodeServer(Member):
         self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
         if not is_new_cluster:
             times = config.settings.times
-            probation_s = min(PROBATION_S, times.purge_s, times.grace_s)
-            self.time.machine.probation_until_s = runtime.monotonic() + probation_s
-        self.time.on_report = self._on_clock_report
-        replica.knows_time, self._time_due_s = False, 0.0
+            self.time.machine.on_restart(runtime.monotonic(), min(times.purge_s, times.grace_s))
+        self.time.on_report, self.time.on_update = self._backups.on_report, self._on_time
+        self._on_time()
         self.housekeeping = Housekeeping(self, log, registers, budget)
         log.on_logged = self.housekeeping.on_logged
         compiled = compiled_node(self.node, self.settings)
@@ -250,7 +247,8 @@ class NodeServer(Member):
         `sender` is the pair (connection, call id) to which the reply is sent.
         """
         timed = self.request_metrics.asked(sender[0], sender[1], message)
-        self.perform(self.node.on_request(timed, message, 0, monotonic_ms(), wall_ms(), epoch))
+        wall = self.time.wall_ms()
+        self.perform(self.node.on_request(timed, message, 0, monotonic_ms(), wall, epoch))
 
     # ---- effects
 
@@ -384,7 +382,8 @@ class NodeServer(Member):
         unreachable = self._unreachable()
         self.health.on_tick()
         self._prepare_removals(unreachable)
-        self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
+        settled_ms = self.time.machine.settled_ms(runtime.monotonic())
+        self.perform(self.node.on_tick(monotonic_ms(), settled_ms, unreachable))
         now = asyncio.get_running_loop().time()
         if now - self.log.synced_at >= self.settings.times.sync_s and self.log.wants_sync:
             self.log.sync()
@@ -399,19 +398,18 @@ class NodeServer(Member):
 
     def _prepare_removals(self, unreachable: frozenset[bytes]) -> None:
         now_s, reaper = runtime.monotonic(), self.node.reaper
-        # A node that cannot compare its clock goes by that clock after a while, to stay available.
-        self._time_due_s = self._time_due_s or now_s + COMPARE_CLOCK_S
         is_mixed = self._features.is_mixed
-        self.node.replica.knows_time |= is_mixed or now_s >= self._time_due_s
+        self.time.machine.on_serving(now_s, can_compare=not is_mixed)
+        if not self.node.replica.knows_time:
+            self._on_time()
         self._backups.on_tick(now_s, is_mixed)
         reaper.on_time(self.time.wall_ms(), self.time.machine.passed_ms(now_s), unreachable)
 
     def clock_report(self) -> dict[str, Any]:
         return {**super().clock_report(), **self._backups.report()}
 
-    def _on_clock_report(self, node: bytes, report: dict[str, Any]) -> None:
-        self.node.replica.knows_time |= bool(self.time.offset_s)
-        self._backups.on_report(node, report)
+    def _on_time(self) -> None:
+        self.node.on_time(self.time.machine, runtime.monotonic())
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         return self.housekeeping.snapshot()
@@ -421,7 +419,6 @@ class NodeServer(Member):
         self.health.on_view()
         self._incoming.on_view()
         self._features.on_view()
-        self.node.replica.knows_time |= bool(self.time.offset_s)
         self.disk_check.on_view()
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
@@ -446,6 +443,7 @@ class NodeServer(Member):
     def summary(self) -> dict[str, Any]:
         replica, summary = self.node.replica, super().summary()
         summary["advice"] += [*self.disk_check.advice(self._name), *self.risks]
+        summary["advice"] += self._exact_keys.advice()
         summary |= {
             "state": self._state(),
             "pid": runtime.process_id(),

@@ -125,3 +125,47 @@ def test_slow_replies_do_not_move_the_time():
 
 def test_nothing_is_removed_before_most_clocks_are_known():
     assert member().passed_ms(HOUR) == 0
+
+
+def at(error):
+    return Reading(TRUE + error, TRUE + error)
+
+
+def test_node_whose_settled_time_has_moved_outdates_all_readings():
+    time = member("abcde")
+    errors_after(time, 0, 0, 0, 0, 0)
+    errors_after(time, 0, 0, 0, 0, 0)
+    time.on_reading(1, at(25), at(25))  # this machine has stood still for 25 s
+    time.update(0, TRUE)
+    assert (time.offset, time.agreed(), time.passed_ms(0)) == (TRUE + 25, None, 0)
+    for node in 2, 3:
+        time.on_reading(node, at(25), at(25))
+    time.update(0, TRUE)
+    assert time.offset == time.settled == TRUE + 25 and time.agreed() == at(25)
+
+
+def test_frozen_node_follows_the_only_other_one_but_removes_by_its_own_time():
+    time = member()
+    errors_after(time, 0, 0, 0)
+    time.on_lost(2)
+    time.on_reading(1, at(25), at(25))
+    assert errors_after(time, 0) == (25, 0)
+
+
+def test_later_time_that_one_member_tells_counts_only_until_most_clocks_are_read():
+    time = member()
+    errors_after(time, 0, 0, 0)
+    time.on_told(TRUE - HOUR)
+    assert errors_after(time, 0) == (0, 0)
+    time.on_told(TRUE + HOUR)
+    assert errors_after(time, 0)[0] == HOUR and time.passed_ms(0) == 0
+    assert errors_after(time, 0, 0, 0) == (0, 0)
+
+
+def test_time_is_known_once_it_is_compared_or_after_five_seconds_of_serving():
+    time = member()
+    time.on_serving(100, can_compare=True)
+    time.on_told(TRUE + HOUR)
+    assert not time.is_known(104.9) and time.is_known(105)
+    errors_after(time, 0, 0)
+    assert time.is_known(101)

@@ -92,8 +92,8 @@ def test_system_clock_that_jumps_ahead_does_not_shorten_a_lease(tmp_path: Path, 
             await exact.put("lease", b"mine", ttl_s=TTL_S)
             asyncio.get_running_loop().wall_offset_s += 3600
             await event(cluster)
-            # Owners that have timed such a value from its write do not use the system clock.
-            expected = {b"punctual", b"lease"} if event is nothing else {b"lease"}
+            # Only a cluster that starts as a whole takes the jump for the time at once.
+            expected = {b"lease"} if event is restart else {b"punctual", b"lease"}
             assert await found_at(cluster, began + TTL_S - 0.05) == expected
 
     run(scenario())
