@@ -18,7 +18,7 @@ from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process.worker_thread import in_daemon_thread
-from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
+from dynamo_ray.wire.calls import FIRST_RAY_CALL, Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
 
 CALL_S = 10.0
@@ -29,7 +29,7 @@ class RayChannel(Channel):
     def __init__(self, handle: Any, find: Callable[[], Any]) -> None:
         self._handle = handle
         self._find = find
-        self._last = 0
+        self._last = FIRST_RAY_CALL
         self._reading_ms, self._reading_at = 0, 0.0
         self._waiting: set[asyncio.Task[None]] = set()
 

@@ -229,6 +229,7 @@ class Coordinator:
     needs_timer: int
     exact_margin_s: float
     allows_exact_writes: bool
+    has_reports: bool
     min_timeout_to_wait_s: float
     allows_absolute_ttl: bool
     def __init__(

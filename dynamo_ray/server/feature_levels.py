@@ -35,6 +35,10 @@ class FeatureNegotiation:
         records = self._server.view.records.values()
         return all(published_level(record) >= level for record in records if record.host)
 
+    def announced_by_nodes(self, level: Level) -> bool:
+        """True if all storage nodes that have ever started announce this feature level."""
+        return all(published_level(one) >= level for one in self._server.view.nodes().values())
+
     def nodes_support(self, level: Level) -> bool:
         """True if every storage node in the ring is known to support this feature level."""
         nodes = [member.node for member in self._server.ring.members]

@@ -73,6 +73,8 @@ class Connection(LendableConnection):
         # Whether the other side accepts get replies that say, for each key separately, whether
         # fewer than R owners answered.
         self.supports_rows = isinstance(remote, Welcome) or remote.supports_rows
+        # Whether the other side makes second puts (core/client/second_puts.py).
+        self.finishes_puts = isinstance(remote, Welcome) or remote.finishes_puts
         self.round_trip_s: float | None = None
         self.fault: FrameError | None = None  # set if it was closed because of invalid input
         self.late_replies = 0

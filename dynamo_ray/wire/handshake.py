@@ -78,6 +78,7 @@ class ClientInfo:
     knows_tls: bool = True
     supports_rows: bool = True
     login: Login = field(default=Login(), compare=False)
+    finishes_puts: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +125,8 @@ class ConnectingHandshake:
         self._versions = versions
         identifier = key_id(credentials.key)
         self.hello: Message = [
-            0, HELLO, *versions, credentials.role, identifier, nonce, credentials.cluster_id, 1, 1,
+            0, HELLO, *versions, credentials.role, identifier, nonce, credentials.cluster_id,
+            1, 1, 1,
         ]  # fmt: skip
         self._challenge: Message | None = None
         self._proof: Message = []
@@ -294,6 +296,7 @@ class AcceptingHandshake:
             self._hello[8:9] == [1],
             self._hello[9:10] == [1],
             Login(self._key, mac),
+            finishes_puts=self._hello[10:11] == [1],
         )
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]

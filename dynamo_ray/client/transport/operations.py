@@ -33,6 +33,7 @@ from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl, TrackedRequest
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.client.replies import columns_of, with_columns
+from dynamo_ray.core.client.second_puts import finished, second_put
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -169,8 +170,18 @@ class OperationKind(ABC):
         weight: int = 0,
     ) -> None:
         message, weight = self.message(columns, options), weight or self.weight(columns)
-        traffic = self._traffic
-        TrackedRequest(traffic, message, weight, options.timeout_s, since, on_answer, awaits).send()
+        self._tracked(message, weight, options.timeout_s, since, on_answer, awaits).send()
+
+    def _tracked(
+        self,
+        message: Any,
+        weight: int,
+        timeout_s: float,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+    ) -> TrackedRequest:
+        return TrackedRequest(self._traffic, message, weight, timeout_s, since, on_answer, awaits)
 
     def resume(
         self,
@@ -181,20 +192,10 @@ class OperationKind(ABC):
         sent_at: float,
     ) -> Request:
         columns = tuple(zip(row))
-        traffic, message, weight = (
-            self._traffic,
-            self.message(columns, options),
-            self.weight(columns),
-        )
+        message, weight = self.message(columns, options), self.weight(columns)
         settle = partial(self._settle_one, future)
-        return TrackedRequest(
-            traffic,
-            message,
-            weight,
-            options.timeout_s,
-            sent_at,
-            settle,
-            lambda _: not future.done(),
+        return self._tracked(
+            message, weight, options.timeout_s, sent_at, settle, lambda _: not future.done()
         ).resume(channel)
 
     def hold(self, rows: Rows) -> None:
@@ -384,6 +385,40 @@ class PutOperations(OperationKind):
 
     def results(self, reply: PutDone) -> list[Any]:
         return list(reply.contexts)
+
+    def _tracked(
+        self,
+        message: Any,
+        weight: int,
+        timeout_s: float,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+    ) -> TrackedRequest:
+        def on_first(reply: Any, is_last: bool) -> None:
+            if not isinstance(reply, PutDone) or not reply.unfinished:
+                on_answer(reply, is_last)
+            elif is_last:
+                finish(reply)
+
+        def finish(reply: PutDone) -> None:
+            # A cancelled put must not be made again, because it could overwrite a later write.
+            rows = [row for row in reply.unfinished if awaits(row)]
+            if not rows:
+                on_answer(reply, True)
+                return
+            second = second_put(message, reply, rows)
+
+            def on_second(second_reply: Any, is_last: bool) -> None:
+                if is_last:
+                    on_answer(finished(reply, rows, second, second_reply), True)
+
+            share = weight * len(rows) // len(message.keys)
+            is_awaited: IsAwaited = lambda at: awaits(rows[at])  # noqa: E731
+            TrackedRequest(traffic, second, share, timeout_s, since, on_second, is_awaited).send()
+
+        traffic = self._traffic
+        return TrackedRequest(traffic, message, weight, timeout_s, since, on_first, awaits)
 
 
 class GetOperations(OperationKind):

@@ -30,7 +30,7 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
     ClientGet: ("keys",),
     ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
-    PutDone: ("contexts",),
+    PutDone: ("contexts", "flags"),
     GetDone: ("states", "macs", "flags"),
     ExactDone: ("outcomes", "versions", "values", "left_ms"),
 }
@@ -64,7 +64,9 @@ def with_columns(
 ) -> Any:
     if isinstance(reply, GetDone):
         others["degraded"] = degraded_of(columns["flags"])
-        columns = {name: column for name, column in columns.items() if name != "flags"}
+    elif isinstance(reply, PutDone):
+        others["unfinished"] = tuple(row for row, flag in enumerate(columns["flags"]) if flag)
+    columns = {name: column for name, column in columns.items() if name != "flags"}
     return replace(reply, failures=failures, **columns, **others)
 
 

@@ -43,8 +43,17 @@ class CombinedReply:
         if bad:
             return bad[0] if len(bad) == len(self._results) else Failed(True)
         if isinstance(self._results[0][1], Merged):
-            return Merged()
+            return self._merged()
         return self._fetched(len(self.send.message.keys))
+
+    def _merged(self) -> Merged:
+        replies = [(part, reply) for part, reply in self._results if isinstance(reply, Merged)]
+        reports = [
+            (row if part.rows is None else part.rows[row], state)
+            for part, reply in replies
+            for row, state in reply.reports
+        ]
+        return Merged(any(reply.doubted for _, reply in replies), tuple(reports))
 
     def _fetched(self, count: int) -> Fetched | Failed:
         states: list[bytes | None] = [None] * count

@@ -10,8 +10,10 @@ from dynamo_ray.core.messages.effects import PutOutcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
-from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.survivors import has_survivor, last_dots
+from dynamo_ray.core.versions.version import clock_of, decode, dot_of, siblings
 
 READ_ONLY_TEXT = "the nodes refuse writes because their disks are full or failing; check the disks"
 OVERLOADED_TEXT = "the storage nodes are overloaded"
@@ -20,13 +22,17 @@ OVERLOADED_TEXT = "the storage nodes are overloaded"
 class MintedKeys:
     """The versions that a node created for a batch of puts, and the errors of rejected puts.
 
-    `live` lists the positions in the batch of the puts that were accepted.
+    `live` lists the positions in the batch of the puts that were accepted. `_merge` has their
+    states in the same order, and a *position* below is an index into it.
     """
 
     # Class-level defaults save time, because most puts change few of them.
     _failures: Sequence[Failure] = ()
     _contexts: Sequence[bytes | None] = ()
     _merge = Merge((), (), ())
+    _replies: tuple[Minted, ...] = ()  # of all nodes that have minted or recognised the puts
+    _reports: tuple[tuple[int, bytes], ...] = ()  # the other nodes' states, by position
+    _unfinished: Sequence[int] = ()  # the rows of the puts that have left a survivor
 
     def __init__(self, mint: Mint) -> None:
         self._mint = mint
@@ -40,7 +46,7 @@ class MintedKeys:
         if this changed any version, which must then also be sent back to the node that created it.
         """
         # A put that may be minted twice gets a mark in its vector clock, to identify duplicates.
-        states, self._contexts = minted.states, minted.clocks
+        states, self._contexts, self._replies = minted.states, minted.clocks, (minted,)
         if may_repeat or self._mint.again:
             dots = _marks(self._mint)
             states = [one and with_mark(one, dot) for one, dot in zip(states, dots, strict=True)]
@@ -58,6 +64,9 @@ class MintedKeys:
                 if code != Code.OK
             ]
         self._merge = self._merge_of(states)
+        if self._mint.overwrites:
+            overwrites = [self._mint.contexts[row] is None for row in self.live]
+            self._merge = replace(self._merge, overwrites=overwrites if any(overwrites) else ())
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
@@ -67,6 +76,7 @@ class MintedKeys:
         """
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
+        self._replies += (minted,)
         at = {key: position for position, key in enumerate(self._merge.keys)}
         for row in self.live:
             if late_context := late_contexts[row]:
@@ -77,15 +87,61 @@ class MintedKeys:
         if states == self._merge.states:
             return False
         self._contexts = contexts
-        self._merge = Merge(self._merge.keys, self._merge.partitions, states)
+        self._merge = replace(self._merge, states=states)
         return True
+
+    @property
+    def awaits_reports(self) -> bool:
+        """Whether some put has no context, and `find_survivors` has yet to run."""
+        return bool(self._merge.overwrites)
+
+    def on_reports(self, reports: Sequence[tuple[int, bytes]]) -> None:
+        self._reports += tuple(reports)
+
+    def find_survivors(self) -> bool:
+        """Flag the puts without a context that have left a survivor, given a quorum's reports.
+
+        Returns True if the reports of another put show writes that the quorum must store first.
+        Such a write may be all that replaces an older value, and only one node may have it.
+        """
+        states, contexts = list(self._merge.states), list(self._contexts)
+        reported: dict[int, list[bytes]] = {}
+        if (
+            len(self._replies) > 1 or self._replies[0].contexts
+        ):  # a retry gets the key's whole state
+            reported = {at: [] for at, flag in enumerate(self._merge.overwrites) if flag}
+        for position, state in self._reports:
+            reported.setdefault(position, []).append(state)
+        unfinished = []
+        for position, reports in sorted(reported.items()):
+            row, merged = self.live[position], merge_all([states[position], *reports])
+            is_cut = not all(map(siblings, reports))  # a bare clock may stand for any survivor
+            if is_cut or self._has_survivor(row, merged):
+                unfinished.append(row)
+                contexts[row] = merge(contexts[row] or b"", clock_of(merged))
+            else:
+                states[position] = merged
+        has_news = states != list(self._merge.states)
+        self._merge = replace(self._merge, states=states, overwrites=())
+        self._contexts, self._unfinished = contexts, tuple(unfinished)
+        return has_news
+
+    def _has_survivor(self, row: int, merged: bytes) -> bool:
+        mint, dots = self._mint, list[Dot]()
+        put_id = stored_put_id(mint.put_ids[row], mint.values[row], None, mint.ttls_ms[row])
+        for reply in self._replies:
+            if (state := reply.states[row]) and (dot := dot_of(state, put_id)):
+                dots.append(dot)
+            elif state:  # the put was replaced at that node, and its context is then only its dot
+                dots += last_dots(decode(reply.clocks[row] or b"").clock)
+        return has_survivor(merged, put_id, dots)
 
     def merge_for(self, owner: bytes | None) -> Merge:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
         if code == Code.OK:
-            return PutOutcome(self._contexts, tuple(self._failures))
+            return PutOutcome(self._contexts, tuple(self._failures), self._unfinished)
         failures = [Failure(row, code, w, received, reason) for row in self.live]
         failures += self._failures
         return PutOutcome([None] * len(self._mint.keys), tuple(sorted(failures)))

@@ -106,7 +106,7 @@ class Operation(KeyGroup):
             return machine.on_refused(node, reply.code, message, reply.text)
         if isinstance(machine, Put):
             if isinstance(reply, Merged):
-                return machine.on_merged(node)
+                return machine.on_merged(node, reply, message)
             if isinstance(reply, Minted):
                 return machine.on_minted(node, reply)
         elif isinstance(reply, Fetched):

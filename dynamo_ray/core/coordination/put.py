@@ -5,6 +5,9 @@ overloaded, a stand-in (fallback replica) gets its copy (Dynamo §4.5, §4.6); i
 owner is retried until the deadline. A *strict* put counts only owners towards W, and tries owners
 that are suspected to be down only if the others are too few.
 
+A put without a context must also hear from the owners that may hold an older value, so an owner
+that doubts its data does not complete its quorum. See the rule overwrites.
+
 If an unsuccessful put may have been applied, it is reported as "unknown". See the rule
 known-outcomes in docs/internals/invariants.md.
 """
@@ -20,10 +23,24 @@ from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_
 from dynamo_ray.core.coordination.minting import MintAttempts
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
-from dynamo_ray.core.messages.messages import BUSY, Code, Merge, Mint, Minted, is_too_new
+from dynamo_ray.core.messages.messages import (
+    BUSY,
+    Code,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    is_too_new,
+    without_newest_option,
+)
 from dynamo_ray.core.messages.unions import DataRequest
 
 NO_MEMORY = "the nodes' memory is full"
+TOO_FEW_REPORTS = (
+    "the write was applied, but an older value may remain, because one owner is still recovering"
+    " its data and another did not answer"
+)
+MERGED = Merged()
 # Outcomes for which no node has applied the put.
 NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
 
@@ -47,7 +64,9 @@ class Put:
     _failure_code = Code.UNAVAILABLE
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
-    _was_resent = False  # a late mint has sent the nodes a second state
+    _was_resent = False  # a late mint or a report has made the nodes get a second state
+    _stores_reports = False  # only acknowledgements of the state with the reports count
+    _doubted: frozenset[bytes] = frozenset()  # owners that said that they may have lost writes
 
     def __init__(
         self,
@@ -128,9 +147,18 @@ class Put:
     def mints_at(self, node: bytes) -> bool:
         return self._phase is Phase.MINTING and node in self._minting.in_progress
 
-    def on_merged(self, node: bytes) -> list[OperationEffect]:
-        self._pending.discard(node)
+    def on_merged(
+        self, node: bytes, merged: Merged = MERGED, request: DataRequest | None = None
+    ) -> list[OperationEffect]:
         self._silent.discard(node)
+        if self._stores_reports and isinstance(request, Merge) and request.overwrites:
+            has_second = node in self._pending or node in self._acks or self.closed
+            return [] if has_second else self._send(node)
+        self._pending.discard(node)
+        if merged.doubted:
+            self._doubted |= {node}
+        if merged.reports:
+            self._results.on_reports(merged.reports)
         if self._phase is Phase.REPLICATING:
             self._acks.add(node)
         return self._check_quorum()
@@ -138,8 +166,9 @@ class Put:
     def on_refused(
         self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
-        if isinstance(request, Mint) and is_too_new(code, request) and self.mints_at(node):
-            return [Send(node, replace(request, again=False))]
+        if isinstance(request, Mint | Merge) and is_too_new(code, request):
+            if self.mints_at(node) if isinstance(request, Mint) else node in self._pending:
+                return [Send(node, without_newest_option(request))]
         if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
             if self._minting.on_dropped(node):
                 return [Send(node, request)]
@@ -224,6 +253,8 @@ class Put:
         if self.answered:
             self._phase = Phase.CLOSED
             return []
+        if self._counted(self._acks) >= self._w:  # it waited only because an owner doubts its data
+            return self._end_without_reports()
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
@@ -269,6 +300,8 @@ class Put:
         self._silent.discard(node)
         maybe_applied = self.maybe_applied or self._minting.in_progress != ()
         self._phase, self.minter, self._silent = Phase.REPLICATING, node, set()
+        if minted.doubted:
+            self._doubted = frozenset({node})
         lacks_marks = self._results.on_minted(minted, self._w, maybe_applied)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
@@ -348,7 +381,7 @@ class Put:
             return []
         effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
-            if self._skipped and self._counted(self._acks | self._pending) < self._w:
+            if self._skipped and not self._is_enough(self._acks | self._pending):
                 skipped, self._skipped = self._skipped, ()
                 effects += [effect for owner in skipped for effect in self._send(owner)]
             received = self._counted(self._acks)
@@ -357,13 +390,40 @@ class Put:
             if outstanding and not self._strict:  # a stand-in may yet be reassigned
                 possible = len(outstanding | self._acks)
             assert received <= possible
-            if received >= self._w:
-                effects += self._end(Code.OK, received)
+            if self._is_enough(self._acks):
+                effects += self._on_quorum(received)
+            elif received >= self._w and not (outstanding if self._strict else self._pending):
+                effects += self._end_without_reports()
             elif possible < self._w:
                 effects += self._end(Code.UNKNOWN, received)
         if self.answered and not self._pending and not self._minting.in_progress:
             self._phase = Phase.CLOSED
         return effects
+
+    def _is_enough(self, nodes: set[bytes]) -> bool:
+        """Return whether replies from `nodes` make a quorum."""
+        if self._counted(nodes) < self._w:
+            return False
+        if not self._doubted or not self._results.awaits_reports:
+            return True
+        return (
+            nodes.issuperset(self._route.owners) or self._counted(nodes - self._doubted) >= self._w
+        )
+
+    def _on_quorum(self, received: int) -> list[OperationEffect]:
+        if not self._results.awaits_reports or not self._results.find_survivors():
+            return self._end(Code.OK, received)
+        self._stores_reports = self._was_resent = True
+        nodes, self._acks = sorted(self._acks | self._pending), set()
+        return [effect for node in nodes for effect in self._send(node)]
+
+    def _end_without_reports(self) -> list[OperationEffect]:
+        """Answer a put that has W copies, but too few at owners that have all earlier writes."""
+        if self._strict:
+            self._reason = TOO_FEW_REPORTS
+            return self._end(Code.UNKNOWN, self._counted(self._acks - self._doubted))
+        self._results.find_survivors()
+        return self._end(Code.OK, self._counted(self._acks))
 
     def _counted(self, nodes: set[bytes]) -> int:
         if self._strict:

@@ -50,6 +50,7 @@ class RoutingContext:
     settings: Settings
     contexts: ContextKeys
     suspected: frozenset[bytes] = frozenset()
+    has_reports: bool = False  # all nodes have Level.SURVIVORS
 
     @cached_property
     def routes(self) -> tuple[Route, ...]:
@@ -77,6 +78,7 @@ class PutRequest(RowResults):
         self._message = message
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
+        self._unfinished: list[int] = []
         self._w = message.options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
@@ -114,19 +116,22 @@ class PutRequest(RowResults):
         final_outcome = PutOutcome(
             [outcome.contexts[at] for at in final],
             tuple(f._replace(index=index[f.index]) for f in outcome.failures if f.index in index),
+            tuple(index[at] for at in outcome.unfinished),
         )
         self.on_outcome(group._replace(rows=[group.rows[at] for at in final]), final_outcome)
         return groups
 
     def reply(self, wall_ms: int = 0) -> PutDone | Refused:
+        unfinished = tuple(sorted(self._unfinished))
         if not self._failures:
-            return PutDone(self._contexts)
+            return PutDone(self._contexts, (), unfinished)
         failures = tuple(sorted(self._failures))
-        return _busy(self._message, failures) or PutDone(self._contexts, failures)
+        return _busy(self._message, failures) or PutDone(self._contexts, failures, unfinished)
 
     def on_outcome(self, group: Group, outcome: PutOutcome) -> None:
         rows, clocks = group.rows, outcome.contexts
         self.left.difference_update(rows)
+        self._unfinished += [rows[at] for at in outcome.unfinished]
         if outcome.failures:
             self._failures += [f._replace(index=rows[f.index]) for f in outcome.failures]
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
@@ -171,7 +176,8 @@ class PutRequest(RowResults):
         if len(rows) < len(message.keys):
             columns = [[column[row] for row in rows] for column in columns]
         keys, values, clocks, put_ids, ttls_ms = columns
-        return Mint(keys, partitions, values, clocks, put_ids, ttls_ms, again=message.options.again)
+        again, overwrites = message.options.again, self._routing.has_reports and None in clocks
+        return Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
 
 
 class GetRequest(RowResults):

@@ -50,6 +50,8 @@ class Level(IntEnum):
     """Nodes compare clocks, recognise old disks, and remove dead keys early (since release 0.7)."""
     BLOCKS = 12
     """Nodes compare fingerprints, and exchange what differs in blocks (since release 0.7)."""
+    SURVIVORS = 13
+    """Owners report what a put without a context has not replaced (since release 0.8)."""
 
 
 LATEST = max(Level)

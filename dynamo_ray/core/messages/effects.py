@@ -156,6 +156,7 @@ class Fsync:
 class PutOutcome:
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
+    unfinished: Sequence[int] = ()  # as in PutDone
 
 
 @value

@@ -22,13 +22,16 @@ from dynamo_ray.core.messages.messages import (
     Code,
     Failure,
     GetDone,
+    Merge,
+    Merged,
     Mint,
+    Minted,
     PutDone,
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.ranges import Ranged
-from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
+from dynamo_ray.core.messages.repair import Confirm, Confirmed, MergeBlock, Reap, RestoreMerge
 from dynamo_ray.core.messages.unions import Message
 
 _CLASSES = get_args(Message)
@@ -62,9 +65,7 @@ def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
     return getter if len(names) > 1 else lambda message: (getter(message),)
 
 
-def _done_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    getter = _getter(cls)
-
+def _done_getter(getter: Callable[[Any], tuple[Any, ...]]) -> Callable[[Any], tuple[Any, ...]]:
     def fields_of(message: Any) -> tuple[Any, ...]:
         if message.failures:
             message = replace(message, failures=[_encode_overload(one) for one in message.failures])
@@ -112,9 +113,12 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
-_GETTERS |= {cls: _done_getter(cls) for cls in (PutDone, GetDone)}
-_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate, Ranged, Reap)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Confirm, Confirmed)}
+_GETTERS |= {
+    cls: _getter_with_optional_end(cls) for cls in (Minted, Operate, Ranged, Reap, PutDone)
+}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Merge, MergeBlock, RestoreMerge)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Mint, Merged, Confirm, Confirmed)}
+_GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}
 _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}

@@ -57,7 +57,8 @@ class Mint:
     The lists have one entry per put. A None in `values` deletes the key. A None in `contexts` (the
     causal contexts) overwrites whatever the node holds. If the node is a fallback replica,
     `hint_for` names the owner that it replaces. `again` is True if another node may already have
-    applied these puts.
+    applied these puts. `overwrites` is True if a put has no context, and the reply must therefore
+    say whether the node doubts its data.
     """
 
     KIND: ClassVar[int] = 10
@@ -69,6 +70,7 @@ class Mint:
     ttls_ms: Sequence[int]
     hint_for: bytes = b""
     again: bool = False  # nodes before release 0.6 refuse a Mint with this flag
+    overwrites: bool = False  # only for nodes of Level.SURVIVORS
 
 
 @value
@@ -76,6 +78,8 @@ class Merge:
     """A request that a node merge these states into its own copies of the keys.
 
     If `durable` is set, the node fsyncs them before it replies, whatever its durability level.
+    `overwrites` flags the states of puts without a context, for which the node must report what
+    else it holds. It is empty if there are none.
     """
 
     KIND: ClassVar[int] = 11
@@ -84,6 +88,7 @@ class Merge:
     states: Sequence[bytes]
     hint_for: bytes = b""
     durable: bool = False
+    overwrites: Sequence[bool] = ()  # only for nodes of Level.SURVIVORS
 
 
 @value
@@ -95,28 +100,29 @@ class Fetch:
 
 COLUMNS: dict[type, tuple[str, ...]] = {
     Mint: ("keys", "partitions", "values", "contexts", "put_ids", "ttls_ms"),
-    Merge: ("keys", "partitions", "states"),
+    Merge: ("keys", "partitions", "states", "overwrites"),
     Fetch: ("keys", "partitions"),
 }
 
 
 def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
-    return replace(
-        message, **{name: [getattr(message, name)[row] for row in rows] for name in columns}
-    )
+    given = {name: column for name in columns if (column := getattr(message, name))}
+    return replace(message, **{name: [one[row] for row in rows] for name, one in given.items()})
 
 
 @value
 class Minted:
     """A node's reply to a write: each key's new version (`states`) and new causal context.
 
-    Both are None for a key that the node refused, and `codes` gives the reason.
+    Both are None for a key that the node refused, and `codes` gives the reason. `doubted` is set
+    only if the request `overwrites`, and says that this owner may have lost writes.
     """
 
     KIND: ClassVar[int] = 20
     states: Sequence[bytes | None]
     contexts: Sequence[bytes | None]  # empty if each context equals the clock of its delta
     codes: Sequence[int] = ()  # empty if all keys are OK
+    doubted: bool = False
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
@@ -125,9 +131,16 @@ class Minted:
 
 @value
 class Merged:
-    """A node's acknowledgement that it has merged and persisted all states of a request."""
+    """A node's acknowledgement that it has merged and persisted all states of a request.
+
+    The fields are set only if the request `overwrites`. `doubted` says that this owner may have
+    lost writes. `reports` has a pair (row, state) for each such put that has not replaced all that
+    the node has seen. A state that would make the reply too long is reduced to its clock.
+    """
 
     KIND: ClassVar[int] = 21
+    doubted: bool = False
+    reports: Sequence[tuple[int, bytes]] = ()
 
 
 @value
@@ -201,7 +214,16 @@ def is_too_new(code: int, request: object) -> bool:
         return False
     if isinstance(request, ClientPut | ClientGet):
         return not request.options.is_basic
-    return isinstance(request, Mint) and request.again
+    if isinstance(request, Mint):
+        return request.again or request.overwrites
+    return isinstance(request, Merge) and bool(request.overwrites)
+
+
+def without_newest_option(request: Mint | Merge) -> Mint | Merge:
+    """Return a request that `is_too_new` as the release before its newest option would send it."""
+    if isinstance(request, Merge):
+        return replace(request, overwrites=())
+    return replace(request, again=request.again and request.overwrites, overwrites=False)
 
 
 class Failure(NamedTuple):
@@ -220,11 +242,21 @@ class Failure(NamedTuple):
 
 @value
 class PutDone:
-    """The reply to a client's puts, with each key's new context (None if its put failed)."""
+    """The reply to a client's puts, with each key's new context (None if its put failed).
+
+    `unfinished` lists the puts without a context that have left a survivor. The client must make
+    each again with its new context, which covers the survivors (core/client/second_puts.py).
+    """
 
     KIND: ClassVar[int] = 50
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
+    unfinished: Sequence[int] = ()  # only for clients since release 0.8
+
+    @property
+    def flags(self) -> Sequence[bool]:
+        rows = set(self.unfinished)
+        return [row in rows for row in range(len(self.contexts))]
 
 
 @value

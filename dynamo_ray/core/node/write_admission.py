@@ -151,4 +151,5 @@ def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Eff
     columns = rows, minted.states, minted.clocks, known_codes
     for row, state, context, own in zip(*columns, strict=True):
         states[row], contexts[row], codes[row] = state, context, own
-    return Reply(effect.to, Minted(states, contexts, codes), effect.after, effect.durable)
+    whole = Minted(states, contexts, codes, minted.doubted)
+    return Reply(effect.to, whole, effect.after, effect.durable)

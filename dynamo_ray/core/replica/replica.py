@@ -8,6 +8,7 @@ rolled back. See the rule persist-first in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import compress
 
 from dynamo_ray.core.membership.levels import Level, published_level
@@ -56,6 +57,7 @@ from dynamo_ray.core.versions.mint import (
 )
 from dynamo_ray.core.versions.self_contained import is_droppable, replaced_expiry_ms
 from dynamo_ray.core.versions.state_editing import RemovedVersion
+from dynamo_ray.core.versions.survivors import has_seen_more
 from dynamo_ray.core.versions.version import (
     EXPIRY_AT,
     SIMPLE_HEAD,
@@ -155,6 +157,8 @@ class Replica:
         if message.hint_for:
             held = [i for i, state in enumerate(minted.states) if state is not None]
             self._add_hints(message.hint_for, message, held, changes)
+        if message.overwrites and self._doubts(message):
+            minted = replace(minted, doubted=True)
         return self._persist(to, minted, changes, message.keys)
 
     def on_merge(self, to: ReplyTo, message: Merge) -> list[Effect]:
@@ -164,14 +168,40 @@ class Replica:
         # The limits on the size and the siblings of a put do not apply to merges.
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
-        changes = Changes()
+        changes, to_report = Changes(), self._rows_to_report(message)
         for row in self.importer.merge(message, changes):
             key, partition, state = message.keys[row], message.partitions[row], message.states[row]
             if message.hint_for or not self._ignores(key, partition, state):
                 self._merge_one(key, partition, self.pruned.filter(key, state), changes)
         if message.hint_for:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
-        return self._persist(to, Merged(), changes, message.keys, message.durable)
+        is_doubted = bool(message.overwrites) and self._doubts(message)
+        merged = Merged(is_doubted, self._reports(message, to_report) if to_report else ())
+        return self._persist(to, merged, changes, message.keys, message.durable)
+
+    def _doubts(self, message: Mint | Merge) -> bool:
+        return not message.hint_for and not self._has_all_data(message.partitions)
+
+    def _has_all_data(self, partitions: Sequence[int]) -> bool:
+        return self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
+
+    def _rows_to_report(self, message: Merge) -> list[int]:
+        """Return the rows of the puts without a context whose minter lacked a write seen here."""
+        rows = []
+        for row in compress(range(len(message.keys)), message.overwrites):
+            held = self.maps[message.partitions[row]].get(message.keys[row])
+            # Owners drop an expired key at different moments, and nothing of it can be read.
+            if held and has_seen_more(held, message.states[row]):
+                rows += [] if is_droppable(held, self.expired_ms) else [row]
+        return rows
+
+    def _reports(self, message: Merge, rows: Sequence[int]) -> list[tuple[int, bytes]]:
+        reports, room = [], self._limits.batch_bytes
+        for row in rows:
+            state = self.maps[message.partitions[row]][message.keys[row]]
+            reports.append((row, state if len(state) <= room else clock_of(state)))
+            room -= len(reports[-1][1])
+        return reports
 
     def _ignores(self, key: bytes, partition: int, state: bytes) -> bool:
         # Owners drop a key at different moments, so read repair could pass it around for ever.
@@ -186,8 +216,7 @@ class Replica:
         ]
         if len(states) > 1 and _size(states) > self._limits.batch_bytes:
             return [Reply(to, TOO_LONG)]
-        partitions = message.partitions
-        complete = self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
+        complete = self._has_all_data(message.partitions)
         return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 
     def on_fast_path(self, to: ReplyTo, done: FastResults) -> list[Effect]:

@@ -268,6 +268,8 @@ static PyMemberDef coord_members[] = {
      "The age below which the read repair of a version is delayed."},
     {"allows_absolute_ttl", T_BOOL, offsetof(Coordinator, allows_absolute_ttl), 0,
      "Whether all members understand a put with an absolute expiry time."},
+    {"has_reports", T_BOOL, offsetof(Coordinator, has_reports), 0,
+     "Whether all nodes can report what a put without a context has not replaced."},
     {"allows_exact_writes", T_BOOL, offsetof(Coordinator, allows_exact_writes), 0,
      "Whether all nodes understand every kind of exact write."},
     {"exact_margin_s", T_DOUBLE, offsetof(Coordinator, exact_margin_s), 0,

@@ -77,11 +77,12 @@ struct Group {
     MergedKey *merged; /* one for each key, or NULL while all replies to a get are equal */
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
+    bool overwrites;   /* as in Mint */
     double replied_at; /* the time of the last reply */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
-        PyObject *reply;    /* the payload of a read's reply that may differ from the first one */
+        PyObject *reply;    /* the payload of a reply that may differ from the usual one */
     } messages[MAX_COPIES]; /* by the node's index in the route */
 };
 
@@ -206,6 +207,7 @@ typedef struct {
     double time_offset_s;          /* see `cluster_time_ms` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
+    char has_reports;              /* as in RoutingContext */
     double linger_s, now;
     uint64_t wall_ms;
     List open, fallback;
@@ -379,7 +381,7 @@ void start_pending(Coordinator *coord, Pending *req);
 
 /* List the messages sent for a request that is falling back to the slow path. Each is
  * (connection index, kind, first key, call id, reply time or 0, reply payload or None). The payload
- * is always None for a Merge, because all its replies are identical. */
+ * is None for the usual reply to a Merge, which has no fields. */
 PyObject *messages_of(const Pending *req);
 
 /* Free all requests in a list. */

@@ -66,7 +66,9 @@ static bool send_mint(Coordinator *coord, Group *group) {
     if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY;
     if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
     if (drop_s < left_s) left_s = drop_s;
-    size_t start = begin_message(peer, group, 11, MINT, left_s);
+    for (size_t i = 0; coord->has_reports && !group->overwrites && i < group->count; i++)
+        group->overwrites = row_at(group, i)->context.ptr == NULL;
+    size_t start = begin_message(peer, group, group->overwrites ? 13 : 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);
     put_values(out, group);
@@ -78,7 +80,16 @@ static bool send_mint(Coordinator *coord, Group *group) {
     put_ids(out, group);
     put_ttls(out, group);
     put_bytes_head(out, 0); /* no hint */
+    if (group->overwrites) {
+        put_bool(out, false); /* no other node has applied the puts */
+        put_bool(out, true);
+    }
     return end_message(peer, group, 0, start);
+}
+
+static void put_overwrites(Buffer *out, const Group *group) {
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_bool(out, row_at(group, i)->context.ptr == NULL);
 }
 
 bool send_merges(Coordinator *coord, Group *group) {
@@ -88,7 +99,8 @@ bool send_merges(Coordinator *coord, Group *group) {
     for (uint32_t i = 1; i < route->copies; i++) {
         Peer *peer = &coord->peers[route->nodes[i]];
         Buffer *out = &peer->out;
-        size_t start = begin_message(peer, group, 9, MERGE, timeout_s), columns_at = out->size;
+        size_t start = begin_message(peer, group, group->overwrites ? 10 : 9, MERGE, timeout_s);
+        size_t columns_at = out->size;
         if (columns.ptr == NULL) {
             put_keys(out, group);
             put_values(out, group);
@@ -98,6 +110,7 @@ bool send_merges(Coordinator *coord, Group *group) {
         size_t size = out->size - columns_at;
         put_bytes(out, route->hint_for[i], i < route->owners ? 0 : NODE_ID_SIZE);
         put_bool(out, false); /* the reply need not wait for an fsync */
+        if (group->overwrites) put_overwrites(out, group);
         if (!end_message(peer, group, i, start)) return false;
         columns = (Slice){out->ptr + columns_at, size};
     }

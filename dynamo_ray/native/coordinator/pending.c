@@ -67,7 +67,8 @@ PyObject *messages_of(const Pending *req) {
         const Slice *key = &req->rows[group->rows[0]].key;
         for (uint32_t i = 0; messages != NULL && i < group->sent; i++) {
             int kind = message_kind(req, i);
-            bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
+            bool has_reply = group->messages[i].replied_at > 0 &&
+                             (kind != MERGE || group->messages[i].reply != NULL);
             PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
             PyObject *message =
                 Py_BuildValue("Iiy#KdO", group->route->nodes[i], kind, key->ptr,

@@ -13,7 +13,8 @@ bool save_reply(Group *group, Slice payload) {
     return true;
 }
 
-static int on_minted(Coordinator *coord, Group *group, Reader *reader, Slice payload) {
+static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *reader,
+                     Slice payload) {
     /* Rule joint-removal: the slow path limits when late copies may still take effect. */
     if (coord->now > group->req->deadline) return 0;
     if (read_array(reader) != group->count) return 0;
@@ -24,17 +25,25 @@ static int on_minted(Coordinator *coord, Group *group, Reader *reader, Slice pay
     }
     /* Expect no contexts (each equals its state's clock) and no refused keys. */
     if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
-    if (reader->failed || reader->ptr != reader->end) return 0;
+    if ((is_doubted && !read_bool(reader)) || reader->failed || reader->ptr != reader->end)
+        return 0;
     for (uint32_t i = 1; i < group->route->copies; i++)
         if (!open_peer(coord, &coord->peers[group->route->nodes[i]]))
             return PyErr_Occurred() ? -1 : 0;
     return save_reply(group, payload) ? 1 : -1;
 }
 
+/* Process a Merged without reports. */
+static int on_merged(Group *group, uint32_t owner, bool is_doubted, Reader *reader, Slice payload) {
+    if ((is_doubted && !read_bool(reader)) || reader->failed || reader->ptr != reader->end)
+        return 0;
+    return !is_doubted || (group->messages[owner].reply = to_bytes(payload)) != NULL ? 1 : -1;
+}
+
 /* Finish a group that has all its replies. Returns false if the slow path must continue. */
 static bool complete(Coordinator *coord, Group *group) {
     Pending *req = group->req;
-    if (needs_repair_now(coord, group)) return false;
+    if ((is_put(req) && !group->has_quorum) || needs_repair_now(coord, group)) return false;
     if (--req->incomplete) return true;
     if (req->has_stale_copies && !delay_repairs(coord, req)) return false;
     CHECK(req->is_answered);
@@ -50,23 +59,27 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     Pending *req = group->req;
     uint64_t kind = read_uint(reader);
     bool had_quorum = group->has_quorum;
+    size_t usual_fields = call.owner == 0 ? 5 : 2; /* of a Minted, or of a Merged */
+    bool is_doubted = is_put(req) && fields == usual_fields + 1;
     int rc = 0;
     if (req->kind == CLIENT_GET)
         rc = fields == 4 && kind == FETCHED ? on_fetched(coord, group, call.owner, reader, payload)
                                             : 0;
     else if (req->kind == CLIENT_EXACT) rc = on_fetched_exact(coord, group, call.owner, payload);
     else if (is_exact_write(req)) rc = on_exact_done(coord, group, payload);
+    else if (fields != usual_fields + is_doubted) rc = 0;
     else if (call.owner == 0)
-        rc = fields == 5 && kind == MINTED ? on_minted(coord, group, reader, payload) : 0;
-    else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
+        rc = kind == MINTED ? on_minted(coord, group, is_doubted, reader, payload) : 0;
+    else rc = kind == MERGED ? on_merged(group, call.owner, is_doubted, reader, payload) : 0;
     if (rc != 1) return rc;
     remove_call(&peer->calls, call.id);
     /* A fallback replays the replies by time, so no two may have the same. */
     group->replied_at = coord->now > group->replied_at ? coord->now : group->replied_at + 1e-7;
     group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
-    /* Rule distinct-copies: each stand-in of a route replaces a different owner. */
-    group->counted += call.owner < group->route->owners || !req->is_strict;
+    /* Rule distinct-copies: each stand-in of a route replaces a different owner. Rule
+     * overwrites: an owner that doubts its data may lack a value that the put must replace. */
+    group->counted += !is_doubted && (call.owner < group->route->owners || !req->is_strict);
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);

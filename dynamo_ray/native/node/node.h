@@ -157,7 +157,10 @@ int fetch_exact(Node *node, Request *request);
 bool begin_merge(Node *node, Request *request);
 
 /* Merge one key. The request's changes start at row `first`. */
-int merge_row(Node *node, const Row *row, Slice hint_for, size_t first);
+int merge_row(Node *node, const Row *row, Slice hint_for, bool overwrites, size_t first);
+
+/* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
+int has_all_data(Node *node, uint32_t partition);
 
 void prefetch_rows(Node *node, Request *request);
 bool record_read(Node *node, const Request *request, size_t count);

@@ -56,6 +56,14 @@ void read_put_columns(Reader *reader, Row *rows, size_t count) {
         if ((rows[i].ttl_ms = read_uint(reader)) > MAX_ENCODED_TTL) reader->failed = true;
 }
 
+/* Read the optional fields of a Mint or Merge. Returns false for a retried mint. */
+static bool read_overwrites(Request *request, Reader *reader) {
+    if (request->kind == MINT) return !read_bool(reader) && read_bool(reader);
+    if (!begin_column(reader, request->count)) return false;
+    for (size_t i = 0; i < request->count; i++) request->rows[i].overwrites = read_bool(reader);
+    return true;
+}
+
 bool read_request(Request *request, const uint8_t *payload, size_t size) {
     Reader reader = {payload, payload + size, false};
     size_t fields = read_array(&reader);
@@ -64,7 +72,9 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     if (reader.failed) return false;
     bool is_mint = request->kind == MINT, is_merge = request->kind == MERGE;
     bool is_fetch = request->kind == FETCH || request->kind == FETCH_EXACT;
-    if (fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0)) return false;
+    request->has_overwrites = (is_mint && fields == 13) || (is_merge && fields == 10);
+    if (!request->has_overwrites && fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0))
+        return false;
     request->expires_ms = read_uint(&reader);
     request->epoch = read_bytes(&reader);
     if (request->epoch.size != EPOCH_SIZE) return false;
@@ -75,6 +85,7 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
         if (owner.ptr == NULL || (owner.size && (is_mint || owner.size != NODE_ID_SIZE)))
             return false;
         if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
+        if (request->has_overwrites && !read_overwrites(request, &reader)) return false;
     }
     return !reader.failed && reader.ptr == reader.end;
 }

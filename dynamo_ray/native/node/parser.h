@@ -19,14 +19,16 @@ typedef struct {
     /* The rest is set only on storage nodes. */
     uint32_t hash;          /* of the key (table/table.h) */
     uint32_t held_put_hash; /* of the put id in `held` */
+    bool overwrites;        /* as in Merge; valid only if the request `has_overwrites` */
     const Block *held;      /* the key's packed state before a write request, or NULL */
 } Row;
 
 typedef struct {
     uint64_t call, kind, expires_ms;
     Slice epoch;
-    Slice hint_for; /* the owner for which a merge makes this node a stand-in, or empty */
-    Row *rows;      /* reused for the next request */
+    Slice hint_for;      /* the owner for which a merge makes this node a stand-in, or empty */
+    bool has_overwrites; /* of a mint or merge: a put has no context, and the sender says so */
+    Row *rows;           /* reused for the next request */
     size_t count, cap;
 } Request;
 

@@ -97,8 +97,7 @@ PyTypeObject ReadBatchType = {
     .tp_dealloc = (destructor)read_batch_dealloc,
 };
 
-/* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
-static int has_all_data(Node *node, uint32_t partition) {
+int has_all_data(Node *node, uint32_t partition) {
     enum { UNKNOWN, NO, YES };
     uint8_t *cached = node->complete != NULL ? &node->complete[partition] : NULL;
     if (cached != NULL && *cached != UNKNOWN) return *cached == YES;

@@ -83,6 +83,17 @@ static int needs_no_filter(const Node *node, const Row *row, const State *incomi
     return was_pruned < 0 ? -1 : !was_pruned;
 }
 
+/* Return 1 if the reply to a write must say that the node doubts its data, 0 if not, and -1 on
+ * error; see `Replica._doubts`. */
+static int is_doubted(Node *node, const Request *request) {
+    for (size_t i = 0; request->has_overwrites && !request->hint_for.size && i < request->count;
+         i++) {
+        int has_all = has_all_data(node, request->rows[i].partition);
+        if (has_all != 1) return has_all < 0 ? -1 : 1;
+    }
+    return 0;
+}
+
 /* ---- Mint */
 
 /* Compute the stored put id of each row. Returns NULL on error. */
@@ -173,9 +184,11 @@ static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first
 
 int mint(Node *node, Request *request) {
     const StoredId *ids = begin_changes(node, request) ? stored_ids(node, request) : NULL;
-    if (ids == NULL) return -1;
+    int doubted = ids != NULL ? is_doubted(node, request) : -1;
+    if (doubted < 0) return -1;
     prefetch_put_ids(node, request);
-    size_t first = node->changes->count, start = begin_reply(&node->writes, 5, request, MINTED);
+    size_t first = node->changes->count;
+    size_t start = begin_reply(&node->writes, doubted ? 6 : 5, request, MINTED);
     put_array(&node->writes, request->count);
     for (size_t i = 0; i < request->count; i++) {
         int rc = mint_row(node, &request->rows[i], &ids[i], first);
@@ -183,6 +196,7 @@ int mint(Node *node, Request *request) {
     }
     put_array(&node->writes, 0); /* no contexts: each is the clock of its delta */
     put_array(&node->writes, 0); /* no error codes: all keys succeeded */
+    if (doubted) put_bool(&node->writes, true);
     return end_reply(&node->writes, start) && record_write(node, request) ? 1 : -1;
 }
 
@@ -218,10 +232,31 @@ static int keep_held(const Node *node, const Row *row, Slice hint_for) {
     return rc != 1 ? rc : has_hint_for(hints, hint_for);
 }
 
-int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
+/* Rule overwrites: return whether the slow path may have to report `held` to the sender of a put
+ * without a context; see `has_seen_more`. */
+static bool may_have_seen_more(const State *held, const State *put) {
+    Version own = first_version(put);
+    for (size_t i = mark_count(held); i < held->writer_count; i++) {
+        const uint8_t *writer = writer_at(held, i);
+        size_t index = find_writer(put, writer);
+        if (index == put->writer_count) return true;
+        bool is_own = put->version_count == 1 && own.writer == writer_at(put, index);
+        uint64_t needed = counter_of(writer);
+        if (is_own) needed = Py_MIN(needed, dot_counter(&own));
+        if (counter_of(writer_at(put, index)) < needed) return true;
+    }
+    for (size_t i = 0; i < held->extra_count; i++) {
+        const uint8_t *dot = held->extra_dots + i * EXTRA_DOT_SIZE;
+        if (!covers(put, writer_at(held, read_u32(dot)), read_u64(dot + 4))) return true;
+    }
+    return false;
+}
+
+int merge_row(Node *node, const Row *row, Slice hint_for, bool overwrites, size_t first) {
     Held held;
     State incoming;
     if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
+    if (overwrites && held.state != NULL && may_have_seen_more(held.state, &incoming)) return 0;
     if (held.state != NULL && state_equals(&held.view, row->value))
         return keep_held(node, row, hint_for);
     if (held.state == NULL && is_droppable(&incoming, node->expired_ms)) return 0;
@@ -240,7 +275,11 @@ int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
 static bool reply_merge(Node *node, const Request *request, size_t first) {
     bool has_changed = node->changes->count > first;
     Buffer *replies = has_changed ? &node->writes : &node->reads;
-    if (!end_reply(replies, begin_reply(replies, 2, request, MERGED))) return false;
+    int doubted = is_doubted(node, request);
+    if (doubted < 0) return false;
+    size_t start = begin_reply(replies, doubted ? 3 : 2, request, MERGED);
+    if (doubted) put_bool(replies, true);
+    if (!end_reply(replies, start)) return false;
     return has_changed ? record_write(node, request) : record_read(node, request, request->count);
 }
 
@@ -261,7 +300,9 @@ int merge(Node *node, Request *request) {
     if (!begin_merge(node, request)) return -1;
     size_t first = node->changes->count;
     for (size_t i = 0; i < request->count; i++) {
-        int rc = merge_row(node, &request->rows[i], request->hint_for, first);
+        const Row *row = &request->rows[i];
+        bool overwrites = request->has_overwrites && row->overwrites;
+        int rc = merge_row(node, row, request->hint_for, overwrites, first);
         if (rc != 1) return rc;
     }
     return reply_merge(node, request, first) ? 1 : -1;

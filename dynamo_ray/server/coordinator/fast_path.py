@@ -29,6 +29,7 @@ from dynamo_ray.core.coordination.fallback_to_python import (
     SentCall,
     SentCalls,
 )
+from dynamo_ray.core.coordination.put import MERGED
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.routing import Route, stand_ins_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -38,8 +39,6 @@ from dynamo_ray.core.messages.messages import (
     ClientPut,
     Code,
     GetDone,
-    Merge,
-    Merged,
     PutDone,
     Refused,
 )
@@ -62,7 +61,6 @@ if TYPE_CHECKING:
 # the reply or 0 if still pending, reply payload).
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
-MERGED = Merged()
 # A request that the inline server has not started by then gets the usual admission at the next
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
@@ -351,7 +349,7 @@ class CoordinatorFastPath:
         for index, kind, key, call, at, payload in messages:
             reply = None
             if at:
-                reply = MERGED if kind == Merge.KIND else _unpack(payload)
+                reply = MERGED if payload is None else _unpack(payload)
             sent[self._nodes[index], kind, key] = SentCall(call, at, reply)
         return sent
 
@@ -422,6 +420,7 @@ class CoordinatorFastPath:
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         compiled.allows_absolute_ttl = server.allows_absolute_ttl
+        compiled.has_reports = routing.has_reports
         compiled.allows_exact_writes = server.has_more_exact
         self._has_routes = True
 
@@ -534,8 +533,8 @@ class NodeFrames:
         inline.bind(*self._bound)
 
 
-def _unpack(payload: bytes | None) -> Any:
-    _, kind, *fields = msgpack.unpackb(payload or b"")
+def _unpack(payload: bytes) -> Any:
+    _, kind, *fields = msgpack.unpackb(payload)
     return from_fields(kind, fields)
 
 

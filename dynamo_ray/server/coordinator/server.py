@@ -37,6 +37,7 @@ from dynamo_ray.core.messages.messages import (
     ClientTraced,
     Code,
     GetDone,
+    PutDone,
     Refused,
 )
 from dynamo_ray.core.messages.ranges import ClientRange
@@ -343,6 +344,10 @@ class CoordinatorServer(SlowPath):
         if levels != (exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl):
             self._reset_fast_path()
             exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
+        has_reports = features.announced_by_nodes(Level.SURVIVORS)
+        if has_reports != self.coordinator.routing.has_reports:
+            self._reset_fast_path()
+            self.coordinator.routing = replace(self.coordinator.routing, has_reports=has_reports)
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:
@@ -358,6 +363,8 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
     if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
         message = replace(message, degraded=True)
+    if isinstance(message, PutDone) and message.unfinished and not connection.finishes_puts:
+        message = replace(message, unfinished=())  # a client of release 0.7 or earlier
     return reply_to(connection, call, message.KIND, to_fields(message))
 
 

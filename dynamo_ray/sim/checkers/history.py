@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -46,6 +46,8 @@ class Write:
     outcome: str = OPEN
     token: bytes | None = None
     attempts: int = 1
+    first: int = 0
+    """For a client's second put (rule overwrites), the number of the write that it finishes."""
 
 
 @dataclass(slots=True)
@@ -147,6 +149,7 @@ class History:
     """When each finished backup began, and its states."""
     has_settled: bool = True
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
+    second_puts: dict[tuple[int, bytes], Write] = field(default_factory=dict)
     by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
     states: dict[bytes, list[LogEvent]] = field(default_factory=dict)
     known_at: dict[tuple[str, bytes], set[int]] = field(default_factory=dict)
@@ -190,6 +193,8 @@ class History:
         if write is None:
             self.violation("mint", at, f"{node} minted a put of {key!r} that no client sent")
             return None
+        if write.context is None and context is not None:
+            write = self._second_put(write, context)
         if len(new) != 1:
             self.violation("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
@@ -203,6 +208,14 @@ class History:
         self._check_replaced(minted, seen)
         self._check_self_contained(minted)
         return minted
+
+    def _second_put(self, first: Write, context: bytes) -> Write:
+        """Return the record of the put with `context` by which a client finishes `first`."""
+        if (first.number, context) not in self.second_puts:
+            number = -1 - len(self.second_puts)
+            second = replace(first, number=number, outcome=OPEN, token=None, first=first.number)
+            self.second_puts[first.number, context] = second
+        return self.second_puts[first.number, context]
 
     def on_logged(
         self, node: str, at: int, key: bytes, state: bytes, recovers: bool = True

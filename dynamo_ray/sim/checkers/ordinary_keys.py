@@ -3,7 +3,8 @@
 The checkers know exactly which versions each put replaced:
 
 - A put with a context replaces the versions that its client had read.
-- A put without a context replaces the versions held by the node that first applied it.
+- A put without a context replaces the versions held by the node that first applied it. If its
+  client then makes a second put, that is a write of its own, with a context.
 - A put that the client flags as concurrent replaces nothing, and only adds a sibling.
 
 The *closure* of a set of versions is that set plus every version that they replace, directly or
@@ -111,7 +112,7 @@ class KeyOracle:
 class Oracle:
     def __init__(self, history: History) -> None:
         self.history = history
-        self.writes: dict[int, Write] = {write.number: write for write in history.writes}
+        self.writes = {one.number: one for one in (*history.writes, *history.second_puts.values())}
         self.keys: dict[bytes, KeyOracle] = {}
         for minted in history.mints:
             self._add_mint(minted)
@@ -170,7 +171,7 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
                 yield f"{where} shows {version.dot} of {key!r}, which no node minted"
                 continue
             write = oracle.writes[minted.write]
-            if write.outcome == FAILED:
+            if oracle.writes.get(write.first, write).outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
             is_hidden = version.expiry_ms or version.put_id in hidden
             if version.kind == Kind.PURGED and not is_hidden:
@@ -222,7 +223,9 @@ def contexts_sound(oracle: Oracle) -> Iterable[str]:
 
 def _check_write_context(oracle: Oracle, write: Write, clock: Clock) -> Iterable[str]:
     of = oracle.of(write.key)
-    own = of.covered(clock).intersection(of.by_write.get(write.number, []))
+    seconds = (one for one in oracle.history.second_puts.values() if one.first == write.number)
+    dots = [dot for one in (write, *seconds) for dot in of.by_write.get(one.number, [])]
+    own = of.covered(clock).intersection(dots)
     if not own:
         yield f"the context of write {write.number} does not cover its own dot"
     seen = of.closure(own, whole=True)

@@ -398,7 +398,7 @@ class Witness:
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
-        # Prefix queries, operations on exact keys, retried mints and reports of missed copies are
+        # Prefix queries, operations on exact keys, options of puts and reports of missed copies are
         # exempt, because coordinators expect that an old node may refuse them.
         host = self._host
         to = f"{host.name} (level {host.level})"
@@ -406,7 +406,8 @@ class Witness:
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            if kind not in (Range.KIND, Operate.KIND, Mint.KIND, MISSED, *CHECKED_AT_SENDER):
+            expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, MISSED
+            if kind not in (*expected, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_sent(self, receiver: NodeHost, kind: int) -> None:

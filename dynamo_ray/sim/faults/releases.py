@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
 from dynamo_ray.core.messages.kinds import BOOKMARKS, MISSED
-from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
+from dynamo_ray.core.messages.messages import ClientPut, Code, Merge, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
     Accept,
     Forget,
@@ -29,6 +29,7 @@ from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.messages.unions import HealingRequest
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node import storage
@@ -56,6 +57,7 @@ MIN_LEVELS: Mapping[int, Level] = {
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
+UNKNOWN_FIELD = Refused(Code.BAD_REQUEST, "the request has a field that this release does not know")
 
 
 class OldReleaseError(Exception):
@@ -73,12 +75,13 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
+    if level < Level.SURVIVORS and kind in (Mint.KIND, Merge.KIND):
+        if getattr(message_of(kind, fields), "overwrites", False):
+            return UNKNOWN_FIELD
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
         message = message_of(kind, fields)
         if message is not None and getattr(message, "options", message).again:
-            return Refused(
-                Code.BAD_REQUEST, "the request has a field that this release does not know"
-            )
+            return UNKNOWN_FIELD
     return None
 
 
@@ -132,6 +135,10 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
         original(self, placement)
         if get_level() < Level.BLOCKS:
             self.without_blocks = frozenset(one.node for one in placement.ring.members)
+
+    @patches.wrap(FeatureNegotiation, "announced_by_nodes")
+    def announced_by_nodes(original: Any, self: FeatureNegotiation, level: Level) -> Any:
+        return get_level() >= level and original(self, level)
 
     @patches.wrap(MissedCopies, "add")
     def add_missed(original: Any, *args: Any) -> None:
