@@ -20,9 +20,10 @@ from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordin
 from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.sim.checkers.history import History, RunConfig
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
+from dynamo_ray.sim.outside.limits import Limits, Span
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
-from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
 
 RESTART_S = 0.2
@@ -101,6 +102,7 @@ class Host:
         if self.process is not None and self.up:
             self.cluster.network.drop_output(self.process)
             self.process.kill()
+            self.cluster.limits.breaks.append(self.now_us)
         self.server = None
 
     def restart(self, away_s: float) -> None:
@@ -108,6 +110,7 @@ class Host:
         process, server = self.process, self.server
         assert process is not None
         self.is_closing = True
+        self.cluster.limits.breaks.append(self.now_us)
 
         async def close() -> None:
             await self.close(server)
@@ -264,6 +267,10 @@ class NodeHost(Host):
     def stop(self, power_loss: bool = False) -> None:
         super().stop()
         self.witness.on_stop(power_loss)
+        durability = self.cluster.durability
+        is_safe = durability.survives_power if power_loss else durability.survives_process
+        if self.is_damaged or not is_safe:
+            self._note_loss()
         self.lost_power = self.lost_power or power_loss
         if power_loss:
             self.computer.lose_power()
@@ -276,8 +283,25 @@ class NodeHost(Host):
         if self.id in self.placement.view.removals and not self.ended:
             self.ended = True
             if self.weight > 0:  # the node was not leaving, so it has not transferred its data
-                self.witness.record_lost(self.witness.kept)
+                self.lose(self.witness.kept)
             self.world.after(LEAVE_S, None, self.stop)
+
+    def oust(self) -> None:
+        """Record that this node has been replaced, although it may still run."""
+        self.is_zombie = True
+        self.cluster.limits.replaced.append(Span(self.name, self.now_us))
+        self.lose(self.witness.kept)
+
+    def lose(self, states: dict[bytes, bytes]) -> None:
+        """Record that the cluster has lost this node for good, with the `states` that it kept."""
+        self._note_loss()
+        self.witness.record_lost(states)
+        for span in self.cluster.limits.replaced if self.ended else ():
+            if span.node == self.name:
+                span.ended = min(span.ended, self.now_us)
+
+    def _note_loss(self) -> None:
+        self.cluster.limits.losses.append(Span(self.name, self.now_us))
 
     def leave(self) -> None:
         """Set the node's weight to 0, so that it gives up all its partitions. Idempotent."""
@@ -307,6 +331,8 @@ class NodeHost(Host):
         self.was_damaged = True
         # At durability `synced`, a failed fsync cannot lose acknowledged writes.
         self.is_damaged |= kind != "fsync" or not self.cluster.durability.survives_power
+        if self.is_damaged:
+            self._note_loss()
         if kind == "fsync":
             disk.failing = self.has_bad_sync = True
         elif kind == "wipe":
@@ -407,6 +433,14 @@ class Hosts:
         keep_us = int(self.settings.times.remember_s * SECOND)
         grace_us = int(plan.grace_s * 1e6)
         self.history = History(RunConfig(plan.n, plan.r, plan.w, plan.skew_ms, keep_us, grace_us))
+        self.limits = Limits(
+            plan.n,
+            plan.w,
+            plan.timeout_ms * MILLISECOND,
+            has_stand_ins=plan.nodes > plan.n or plan.changes,
+            overwrites=not plan.is_mixed,
+            tolerance_us=(2 * plan.skew_ms + 2) * MILLISECOND,
+        )
         self.on_event: Callable[[str, str], None] | None = None
         self.first_view = View()
         self.powered_off: set[str] = set()

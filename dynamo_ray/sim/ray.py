@@ -215,7 +215,7 @@ class SimRay:
                 if not node.ended and (not node.up or self.reaches(node.member.machine)):
                     node.ended = True
                     if node.has_started and node.is_zombie:
-                        node.witness.record_lost(node.witness.kept)
+                        node.lose(node.witness.kept)
                     if node.up:
                         node.stop()
             case SetWeight(name, weight) if (node := cluster.node(name)) in answering:
@@ -232,8 +232,7 @@ class SimRay:
             if host and self.removals.setdefault(node, replacement) != replacement:
                 host.violation("following", f"{host.name} was ended in two different ways")
             if host and replacement and host.is_active:
-                host.is_zombie = True
-                host.witness.record_lost(host.witness.kept)
+                host.oust()
 
 
 def _machine(host: Host) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from itertools import starmap
 from traceback import format_exception
 from typing import Any, Self
 
@@ -16,6 +17,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.sim.add_ons import NO_CALLS, PLANS, AddOns, SharedCounts
 from dynamo_ray.sim.checkers.history import OK, History, Read
+from dynamo_ray.sim.checkers.observed import calls_in
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.checkers.witness import witness_of
@@ -33,6 +35,8 @@ from dynamo_ray.sim.faults.schedule import (
     draw_upgrade,
 )
 from dynamo_ray.sim.ladder import draw_ladder
+from dynamo_ray.sim.outside.calls import Calls
+from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.plan import Plan, draw_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World
@@ -202,6 +206,8 @@ class Run(ExitStack):
         for add_on in self.add_ons.on_exact_keys:
             add_on.final_check()
         self.prefixes.final_check()
+        # The reads above have brought the duplicates of resent puts together.
+        self._read("last reader", is_final=True)
 
     def calm(self) -> None:
         """Run the recovery phase. An alias of `heal`, kept for compatibility."""
@@ -220,21 +226,32 @@ class Run(ExitStack):
 
     def _read_all(self, name: str) -> bool:
         """Read all keys with R = N. Return whether that succeeded and the cluster became idle."""
-        reads = [Read("reader", key, self.plan.n, False, 0) for key in self.keys]
-        reader = Worker(self.cluster, name)
-        reader.timeout_s = 1.5
-        reader.start(reader.get(reads))
-        self.cluster.run(5.0, lambda: not reader.is_busy)
+        reads = self._read(name)
         self.world.run(0.2)
         quiet = self._until_quiet()
         self.world.run(0.2)  # let the messages of the last tick arrive
         return quiet and all(read.outcome == OK and not read.degraded for read in reads)
 
+    def _read(self, name: str, is_final: bool = False) -> list[Read]:
+        reads = [Read("reader", key, self.plan.n, False, 0, is_final=is_final) for key in self.keys]
+        reader = Worker(self.cluster, name)
+        reader.timeout_s = 1.5
+        reader.start(reader.get(reads))
+        self.cluster.run(5.0, lambda: not reader.is_busy)
+        return reads
+
+    def calls(self) -> Calls:
+        """Return what the clients of ordinary keys and shared values saw."""
+        calls = calls_in(self.history, self.add_ons.ordinary_keys)
+        self.add_ons.shared.add_calls_to(calls)
+        return calls
+
     def result(self, ladder: bool = False) -> Result:
         for text in self.world.problems:
             self._violation("error", text)
         self.world.problems.clear()
-        verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
+        verdicts = tuple(starmap(Verdict, judge(self.calls(), self.cluster.limits).items()))
+        verdicts += check(self.history) + self.exact.verdicts() + self._check_prefixes()
         verdicts += tuple(one for add_on in self.add_ons.all for one in add_on.verdicts())
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(

@@ -60,7 +60,9 @@ LAYERS |= {
     | SYSTEM
     | BASE,
     "sim.virtual": {"server", "client", "wire", "storage", "native", RUNTIME} | BASE,
+    "sim.outside": set(),
     "sim": {"sim.virtual", "admin", "server", "client", "wire", "storage", "native", RUNTIME}
+    | {"sim.outside"}
     | BASE,
     "rows": {"actors", "client", "codecs"} | BASE,
     "admin": {"client", "codecs.add_ons", "native", "wire", "storage", RUNTIME} | BASE,

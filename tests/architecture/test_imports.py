@@ -59,6 +59,11 @@ def test_forbidden_layers_are_not_reachable_even_indirectly() -> None:
     assert EXTERNAL["ray"] == {"actors"}
 
 
+def test_checkers_of_the_promises_borrow_nothing_from_the_store() -> None:
+    assert reach("sim.outside") == set()
+    assert Module("dynamo_ray/sim/outside/values.py", "").layer == "sim.outside"
+
+
 def test_core_imports_no_add_on_package_even_indirectly() -> None:
     for layer in PURE - {"add_ons"}:
         assert not any(map(add_on_of, reach(layer))), layer

@@ -22,11 +22,13 @@ from dynamo_ray.crdt.logic.header import BODY_AT
 from dynamo_ray.crdt.logic.value import Entry
 from dynamo_ray.crdt.sim.checks import check_shared
 from dynamo_ray.crdt.sim.history import Assigned, Fact, Put, SharedCall, lasting_additions
+from dynamo_ray.crdt.sim.observed import observed
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.outside.calls import Calls, Change
 from dynamo_ray.sim.workloads.clients import Worker
 
 FIRST_NUMBER = 1_000_000  # above those of the other writes of ordinary keys
@@ -151,6 +153,14 @@ class SharedWorkload:
             return ()
         return check_shared(self._cluster.history, self.calls, self._failures)
 
+    def add_calls_to(self, calls: Calls) -> None:
+        for call in self.calls:
+            seen = observed(call)
+            if isinstance(seen, Change):
+                calls.changes.append(seen)
+            else:
+                calls.shared_reads.append(seen)
+
     async def _probe(self, worker: Worker) -> None:
         # A call makes up to three puts, and on the slowest disks each can take a second.
         client = worker.client.with_options(r=self._plan.n, w=self._plan.n, timeout_s=4.0)
@@ -207,6 +217,8 @@ class SharedWorkload:
         """Run one simulated CRDT operation and record its outcome. Return its error, if any."""
         action = draw(worker, call)
         self.calls.append(call)
+        reading, writing = client._get_options.request, client._put_options.request
+        call.r, call.w, call.strict = reading.quorum, writing.quorum, writing.strict
         call.number, call.invoked, failure = len(self.calls), worker.now_us, None
         try:
             call.result = await action(RecordingClient(client, worker, call))

@@ -53,6 +53,9 @@ class SharedCall:
     kind: str
     is_final: bool = False
     """True if the call was made after the recovery phase."""
+    r: int = 2
+    w: int = 2
+    strict: bool = False
     adds: tuple[Fact, ...] = ()
     removes: Callable[[Fact], bool] | None = None
     number: int = 0

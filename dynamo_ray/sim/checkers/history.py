@@ -13,8 +13,11 @@ from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
 from dynamo_ray.core.versions.version import State, Version, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
+from dynamo_ray.sim.outside.calls import FAILED as FAILED
+from dynamo_ray.sim.outside.calls import OK as OK
+from dynamo_ray.sim.outside.calls import UNKNOWN as UNKNOWN
 
-OK, FAILED, UNKNOWN, OPEN = "ok", "failed", "unknown", "open"
+OPEN = "open"
 
 
 @lru_cache(maxsize=8192)
@@ -64,6 +67,8 @@ class Read:
     state: bytes | None = None
     token: bytes = b""
     degraded: bool = False
+    values: tuple[bytes, ...] = ()
+    is_final: bool = False
 
 
 class MintEvent(NamedTuple):

@@ -10,7 +10,7 @@ from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.faults.schedule import OLD_DISK, Fault
 from dynamo_ray.sim.hosts import Host, NodeHost
 from dynamo_ray.sim.plan import DISK_FAULTS
-from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.workloads.backups import start_backup
 
 CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
@@ -103,11 +103,12 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     if fault.kind == "busy":
         return _slow_down(host)
     if fault.kind == "clock":
-        cluster.history.config.slack_ms = CLOCK_SLACK_MS
+        _allow_for_wrong_clock(cluster)
         host.set_clock(float(fault.other))
         return partial(host.set_clock, 0.0)
     if fault.kind == "reset":
         cluster.network.reset(host.name)
+        cluster.limits.breaks.append(cluster.now_us)
         return _no_undo
     if fault.kind == "cut":
         return _cut(cluster, [(host.name, fault.other)])
@@ -137,6 +138,12 @@ def _no_undo() -> None:
     """Do nothing. This is the undo function of faults that need no undoing."""
 
 
+def _allow_for_wrong_clock(cluster: SimCluster) -> None:
+    if not cluster.history.config.slack_ms:
+        cluster.history.config.slack_ms = CLOCK_SLACK_MS
+        cluster.limits.tolerance_us += CLOCK_SLACK_MS * MILLISECOND
+
+
 def _join(cluster: SimCluster, instead_of: NodeHost | None = None) -> Undo | None:
     if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0], instead_of):
         return None
@@ -154,15 +161,14 @@ def _replace(cluster: SimCluster, host: NodeHost) -> Undo | None:
         host.start()
         return None
     host.ended = True
-    host.witness.record_lost(before)
+    host.lose(before)
     return _no_undo
 
 
 def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
     if not host.up or not _join(cluster, instead_of=host):
         return None
-    host.is_zombie = True
-    host.witness.record_lost(host.witness.kept)
+    host.oust()
     return _no_undo
 
 

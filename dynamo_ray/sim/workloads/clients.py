@@ -22,7 +22,7 @@ from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.virtual.times import SECOND
-from dynamo_ray.sim.virtual.world import EPOCH_S, Process
+from dynamo_ray.sim.virtual.world import Process
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 CONNECT_S = 1.0
@@ -90,7 +90,7 @@ class Worker:
 
     @property
     def wall_ms(self) -> int:
-        return int((EPOCH_S + self.world.now + self.process.wall_offset_s) * 1000)
+        return int(self.process.wall_s() * 1000)
 
     async def think(self) -> None:
         await asyncio.sleep(self.rng.random() * 2 * self.think_s)
@@ -150,4 +150,4 @@ class Worker:
             read.ended, read.outcome = self.now_us, FAILED
             if (one := found.get(read.key)) is not None:
                 read.outcome, read.state, read.degraded = OK, one._state, one.degraded
-                read.token = one.context
+                read.token, read.values = one.context, one.values

@@ -1,0 +1,92 @@
+"""The promises about the items of shared values. Each rule quotes the sentence that it checks."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+
+from dynamo_ray.sim.outside.calls import FAILED, FOREVER, OK, Calls, Change, Get, by_key
+from dynamo_ray.sim.outside.limits import Limits
+
+
+class SharedCalls:
+    """The successful reads of one shared value, and the changes that may have been applied."""
+
+    def __init__(self, changes: Sequence[Change], reads: Sequence[Get], limits: Limits) -> None:
+        self.limits = limits
+        self.changes = [change for change in changes if change.outcome != FAILED]
+        self.reads = [read for read in reads if read.outcome == OK]
+        self.additions: dict[Hashable, list[Change]] = {}
+        for change in self.changes:
+            for item in sorted(change.adds, key=repr):
+                self.additions.setdefault(item, []).append(change)
+        self.removals = {
+            item: [change for change in self.changes if change.removes(item)]
+            for item in self.additions
+        }
+        self.expiry = {change: self._expiry(change) for change in self.changes}
+
+    def _expiry(self, addition: Change) -> int:
+        """Return the time by which an addition has expired, with all changes that renewed it."""
+        end = addition.ended
+        for change in self.changes:
+            if change.began <= end:
+                ttl_us = change.ttl_us or FOREVER
+                end = max(end, self.limits.last_effect(change) + ttl_us + self.limits.tolerance_us)
+        return end
+
+    def shown(self) -> Iterator[tuple[Get, Hashable, list[Change]]]:
+        """Yield each item of each read, with the additions from which it may stem."""
+        for read in self.reads:
+            for item in sorted(read.values, key=repr):
+                additions = self.additions.get(item, ())
+                yield read, item, [one for one in additions if one.began <= read.ended]
+
+
+def shared_values_of(calls: Calls, limits: Limits) -> list[SharedCalls]:
+    changes, reads = by_key(calls.changes), by_key(calls.shared_reads)
+    return [SharedCalls(changes.get(key, ()), of, limits) for key, of in reads.items()]
+
+
+def items_added(value: SharedCalls) -> Iterator[str]:
+    """README: "An error says what happened: either nothing was applied, or the write may have been
+    applied." So every item that is read comes from a change that had begun, and did not fail."""
+    for read, item, additions in value.shown():
+        if not additions:
+            yield f"{read} shows {item!r}, which no change can have added"
+
+
+def items_kept(value: SharedCalls) -> Iterator[str]:
+    """shared.md: a removal "undoes only the additions that it finds", and each change "keeps its
+    items for at least its own lifetime"."""
+    limits = value.limits
+    for read in value.reads:
+        for item, additions in value.additions.items():
+            for added in additions if item not in read.values else ():
+                if 0 < added.ttl_us <= read.ended + limits.tolerance_us - added.began:
+                    continue
+                removals = (one for one in value.removals[item] if one is not added)
+                if any(added.began <= one.ended and one.began <= read.ended for one in removals):
+                    continue
+                if limits.must_see(read, added):
+                    yield f"{read} misses {item!r} of {added}, which nothing has removed"
+
+
+def items_stay_removed(value: SharedCalls) -> Iterator[str]:
+    """README: "An item that was removed from a shared set stays removed." shared.md: "A removal
+    also begins with a read; if that read misses the item's addition, the item stays."""
+    must_see = value.limits.must_see
+    for read, item, additions in value.shown():
+        removals = [one for one in value.removals.get(item, ()) if must_see(read, one)]
+        if additions and all(any(must_see(one, add) for one in removals) for add in additions):
+            yield f"{read} shows {item!r}, although {removals[-1]} removed it"
+
+
+def items_expire(value: SharedCalls) -> Iterator[str]:
+    """shared.md: "With shared_set(key, ttl_s=3600), the whole set expires an hour after its last
+    change."""
+    for read, item, additions in value.shown():
+        if additions and all(value.expiry[one] < read.began for one in additions):
+            yield f"{read} shows {item!r}, although the value had expired since {additions[-1]}"
+
+
+RULES = items_added, items_kept, items_stay_removed, items_expire

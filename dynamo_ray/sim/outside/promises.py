@@ -1,0 +1,51 @@
+"""Judges all calls of a run. The promises about locks and about answers are here too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, islice
+
+from dynamo_ray.sim.outside import items, values
+from dynamo_ray.sim.outside.calls import OK, Calls, by_key
+from dynamo_ray.sim.outside.limits import Limits
+
+EVIDENCE_MAX = 20
+
+
+def one_holder(calls: Calls) -> Iterator[str]:
+    """exact.md: "Entering a Lock waits until it is free", and "A lease never expires early"."""
+    for locks in by_key(one for one in calls.locks if one.held_until).values():
+        for first in locks:
+            for second in locks:
+                if second is not first and first.ended <= second.ended < first.held_until:
+                    yield f"{second} was granted while {first} was still held"
+
+
+def fencing_rises(calls: Calls) -> Iterator[str]:
+    """exact.md: the version number "increases with every change, including deletes and expiries,
+    and is never reused". backup.md: "Fencing numbers only rise."""
+    for locks in by_key(one for one in calls.locks if one.outcome == OK).values():
+        for at, second in enumerate(locks):
+            for first in locks[:at]:
+                is_lower = second.number < first.number and first.ended < second.began
+                if is_lower or second.number == first.number:
+                    yield f"{second} got the number {second.number} after {first.number}"
+
+
+def calls_answered(calls: Calls) -> Iterator[str]:
+    """README: "Writes are accepted while W nodes of the cluster can be reached." guide.md has reads
+    continue as well. So no call fails once all faults have ended and the cluster has settled."""
+    shared = chain(calls.changes, calls.shared_reads)
+    for call in chain(calls.puts, calls.gets, shared, calls.locks, calls.others):
+        if call.is_final and call.outcome != OK:
+            yield f"{call} did not succeed, although all faults had ended"
+
+
+def judge(calls: Calls, limits: Limits) -> dict[str, tuple[str, ...]]:
+    """Return, by the name of each rule, descriptions of the first calls that break it."""
+    keys, shared = values.keys_of(calls, limits), items.shared_values_of(calls, limits)
+    found: dict[str, Iterator[str]] = {}
+    found |= {rule.__name__: chain.from_iterable(map(rule, keys)) for rule in values.RULES}
+    found |= {rule.__name__: chain.from_iterable(map(rule, shared)) for rule in items.RULES}
+    found |= {rule.__name__: rule(calls) for rule in (one_holder, fencing_rises, calls_answered)}
+    return {name: tuple(islice(texts, EVIDENCE_MAX)) for name, texts in found.items()}

@@ -1,0 +1,133 @@
+"""The promises about the values of ordinary keys. Each rule quotes the sentence that it checks."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+
+from dynamo_ray.sim.outside.calls import FAILED, OK, Calls, Get, Put, by_key
+from dynamo_ray.sim.outside.limits import Limits
+
+
+class KeyCalls:
+    """The successful reads of one key, and the writes that may have been applied."""
+
+    def __init__(self, puts: Sequence[Put], gets: Sequence[Get], limits: Limits) -> None:
+        self.limits = limits
+        self.puts = [put for put in puts if put.outcome != FAILED]
+        self.gets = [get for get in gets if get.outcome == OK]
+        self.by_value: dict[Hashable, Put] = {p.value: p for p in self.puts if p.value is not None}
+        self.last_effect = {put: limits.last_effect(put) for put in self.puts}
+        named: dict[bytes | None, set[Put]] = {}
+        for get in self.gets:
+            named.setdefault(get.returned, set()).update(self.shown(get))
+        for put in self.puts:
+            named.setdefault(put.returned, set()).add(put)
+        self.named = {
+            put: {one for one in named.get(put.context, ()) if one is not put}
+            for put in self.puts
+            if put.context is not None
+        }
+        """For each write with a context, the writes that its caller had seen or made."""
+
+    def shown(self, get: Get) -> list[Put]:
+        found = (self.by_value[value] for value in get.values if value in self.by_value)
+        return sorted(found, key=lambda put: put.began)
+
+    def may_miss(self, get: Get) -> set[Put]:
+        """Return the writes that a read shows or need not show, even if it has heard of them all.
+
+        A value may be missing only if a chain of writes, of which each may have replaced the one
+        before, leads from it to a value that is shown, a delete, or a value that may have expired.
+        """
+        begun = [put for put in self.puts if put.began <= get.ended]
+        latest = get.ended + self.limits.tolerance_us
+        ends = [p for p in begun if p.value is None or 0 < p.ttl_us <= latest - p.began]
+        todo, found, overwritten = [*self.shown(get), *ends], set[Put](), 0
+        while todo:
+            if (put := todo.pop()) in found:
+                continue
+            found.add(put)
+            if put.context is not None:
+                todo += self.named[put]
+                continue
+            while overwritten < len(begun) and begun[overwritten].began <= self.last_effect[put]:
+                todo.append(begun[overwritten])
+                overwritten += 1
+        return found
+
+    def may_return(self, put: Put, get: Get) -> bool:
+        """Return whether a read may show a value although it was replaced.
+
+        limits.md: "After a resent put, a replaced or deleted value is a sibling again: if nodes
+        cannot tell which put came last, they show both." Once the cluster has settled, they can
+        tell, unless the put had no context and another write ran at the same time.
+        """
+        if not self.limits.may_be_resent(put):
+            return False
+        if not get.is_final:
+            return True
+        return put.context is None and any(
+            one is not put and one.began <= put.ended and put.began <= one.ended
+            for one in self.puts
+        )
+
+
+def keys_of(calls: Calls, limits: Limits) -> list[KeyCalls]:
+    puts = by_key(calls.puts)
+    return [KeyCalls(puts.get(key, ()), gets, limits) for key, gets in by_key(calls.gets).items()]
+
+
+def values_written(key: KeyCalls) -> Iterator[str]:
+    """README: "An error says what happened: either nothing was applied, or the write may have been
+    applied." So every value that is read comes from a put that had begun, and did not fail."""
+    for get in key.gets:
+        for value in sorted(get.values, key=repr):
+            if value not in key.by_value or key.by_value[value].began > get.ended:
+                yield f"{get} shows {value!r}, which no put can have written"
+
+
+def values_kept(key: KeyCalls) -> Iterator[str]:
+    """README: "An acknowledged write is never lost", and "Conflicting values are kept, never
+    silently dropped." So a context replaces nothing that its read did not show, a put beats a
+    concurrent delete, and no lifetime ends early."""
+    for get in key.gets:
+        excused = key.may_miss(get)
+        for put in key.puts:
+            if put not in excused and key.limits.must_see(get, put):
+                yield f"{get} misses {put}, which nothing has replaced"
+
+
+def contexts_replace(key: KeyCalls) -> Iterator[str]:
+    """guide.md: a put with `found.context` replaces "exactly the versions that this get returned",
+    and one with `written.context` "that put's value". They never come back."""
+    for get in key.gets:
+        shown = key.shown(get)
+        for old in (one for one in shown if not key.may_return(one, get)):
+            for put, named in key.named.items():
+                if old in named and (put in shown or key.limits.must_see(get, put)):
+                    yield f"{get} shows {old}, although {put} had its context"
+                    break
+
+
+def puts_overwrite(key: KeyCalls) -> Iterator[str]:
+    """guide.md: a put or delete without a context replaces every value that was acknowledged before
+    it began, if the quorums of the two writes share an owner. They never come back."""
+    limits, without_context = key.limits, [put for put in key.puts if put.context is None]
+    for get in key.gets:
+        for old in (one for one in key.shown(get) if not key.may_return(one, get)):
+            for put in without_context:
+                if limits.must_overwrite(put, old) and limits.must_see(get, put):
+                    yield f"{get} shows {old}, although {put} came later, without a context"
+                    break
+
+
+def values_expire(key: KeyCalls) -> Iterator[str]:
+    """guide.md: "put(key, value, ttl_s=60) makes the value expire after 60 s. The expiry goes by
+    the clocks of most machines, not by the client's."""
+    for get in key.gets:
+        for put in key.shown(get):
+            if 0 < put.ttl_us < get.began - key.last_effect[put] - key.limits.tolerance_us:
+                yield f"{get} shows {put}, whose lifetime of {put.ttl_us / 1e6:g} s was over"
+
+
+RULES = values_written, values_kept, contexts_replace, puts_overwrite, values_expire
