@@ -130,12 +130,20 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
             node.log.clear()
         state = random_state(rng, decode(held) if held else State())
         message = rng.choice((random_mint(rng, held), Merge(KEYS, PARTITIONS, [state])))
+        if rng.random() < 0.3:
+            message = replace(message, overwrites=isinstance(message, Mint) or [rng.random() < 0.9])
+        doubted = frozenset(PARTITIONS[: rng.random() < 0.2])
+        for node in nodes:
+            node.replica.doubted = doubted
         before = nodes[1].taken
-        ask_both(nodes, message)
+        reply = ask_both(nodes, message)
+        taken["reports"] += isinstance(message, Merge) and len(reply) == 4
         assert nodes[0].replica._corrected == nodes[1].replica._corrected
         if nodes[1].taken > before:
             after = nodes[1].maps[PARTITIONS[0]][KEYS[0]]
             taken[type(message).__name__] += 1
+            taken["overwrites"] += bool(message.overwrites)
+            taken["doubted"] += reply[-1] is True
             taken["siblings"] += siblings(after) > 1
             taken["gaps"] += bool(decode(after).clock.beyond)
             taken["deltas"] += any(is_delta(record[2][0]) for record in nodes[1].log)

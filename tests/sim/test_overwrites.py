@@ -1,0 +1,275 @@
+"""Simulations of puts and deletes without a context, whose first owner lacks an older value.
+
+The expected results are the guide's: such a write replaces every value that was acknowledged before
+it began, and nothing that was written after it returned.
+"""
+
+import asyncio
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.client.transport import operations
+from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.repair.rebuild import Rebuild
+from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.errors import OperationTimeoutError
+from dynamo_ray.sim.faults.nemesis import inject
+from dynamo_ray.sim.faults.schedule import Fault
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import Run
+from dynamo_ray.sim.virtual.network import LinkQuality
+from dynamo_ray.sim.workloads.clients import Worker
+
+PLAN = Plan(
+    nodes=3,
+    partitions=1,
+    coordinators=2,
+    clients=0,
+    timeout_ms=2000,
+    timeout_max_s=10.0,
+    link_quality=LinkQuality(delay_us=100, tail_us=50, kept_by_cut=1.0),
+)
+pytestmark = pytest.mark.extended
+PATHS = pytest.mark.parametrize("native", [True, False], ids=["C", "Python"])
+KEYS = [f"k{number}" for number in range(40)]
+
+
+class Program:
+    """A client with strict calls, which are methods of this class too."""
+
+    def __init__(self, run, name, coordinator=None, is_embedded=False):
+        self.world, self.name, self.worker = run.world, name, Worker(run.cluster, name)
+        self.worker.is_embedded = is_embedded
+        self.world.call(self.worker.process, self.worker.connect())
+        self.client = self.worker.client.with_options(strict=True)
+        for other in run.cluster.coordinators if coordinator else ():
+            if other is not coordinator:
+                cut(run, self, other)
+        self.warm_up()
+
+    def warm_up(self):
+        """Write another key, so that the first owner is quick and hedging knows the latency."""
+        for _ in range(20):
+            self.put(self.name, b"v")
+            self.world.run(0.05)
+
+    def __getattr__(self, method):
+        return lambda *args, **options: self.result(self.start(method, *args, **options))
+
+    def start(self, method, *args, **options):
+        async def call():
+            return await getattr(self.client, method)(*args, **options)
+
+        return self.world.start(self.worker.process, call())
+
+    def result(self, task):
+        self.world.run(30, task.done)
+        return task.result()
+
+    def values(self, key="k", **options):
+        return self.get(key, **options).values
+
+
+@contextmanager
+def started(native=True, **changes):
+    """Yield a run and the owners of all keys. Only puts, gets and hints carry values."""
+    plan = replace(PLAN, native=native, inline_serving=native, **changes)
+    with pytest.MonkeyPatch.context() as patch, Run(1, plan, ()) as run:
+        run.begin()
+        run.world.run(1)
+        patch.setattr(RepairSchedule, "next", lambda schedule: None)
+        yield run, [run.cluster.node(name) for name in run.cluster.owners(b"k")]
+        assert not run.world.problems
+
+
+def cut(run, one, other):
+    run.cluster.network.cut(one.name, other.name)
+    run.cluster.network.cut(other.name, one.name)
+
+
+@contextmanager
+def down(run, node, program, kind="crash"):
+    start = inject(run.cluster, Fault(kind, node.name))
+    run.world.run(1)
+    yield
+    start()
+    run.world.run(1)
+    program.warm_up()
+
+
+def hold(host, receiver):
+    """Delay what `host` sends to the node `receiver`. Return the function that ends the delay."""
+    link = host.server.peers[receiver.id].connection._transport.other
+    link.pause_reading()
+    return lambda: receiver.call_inside(link.resume_reading)
+
+
+@pytest.fixture
+def second_puts(monkeypatch):
+    made, usual = [], operations.second_put
+    monkeypatch.setattr(operations, "second_put", lambda *args: made.append(args) or usual(*args))
+    return made
+
+
+@PATHS
+@pytest.mark.parametrize("is_embedded", [False, True], ids=["remote", "embedded"])
+def test_writes_replace_values_that_their_first_owner_has_missed(native, is_embedded):
+    with started(native) as (run, owners):
+        program = Program(run, "program", is_embedded=is_embedded)
+        with down(run, owners[0], program):
+            program.put_many(dict.fromkeys(KEYS, b"old"))
+        assert not any(key.encode() in owners[0].replica.maps[0] for key in KEYS)
+
+        async def at_once(client):
+            await asyncio.gather(*(client.put(key, b"new") for key in KEYS[2:10]))
+
+        program.delete(KEYS[0])
+        written = program.put(KEYS[1], b"new")
+        run.world.call(program.worker.process, at_once(program.client))
+        program.put_many(dict.fromkeys(KEYS[10:20], b"new"))
+        program.delete_many(KEYS[20:])
+        found = program.get_many(KEYS, r=3)
+        assert [one.values for one in found.values()] == [()] + [(b"new",)] * 19 + [()] * 20
+        program.put(KEYS[1], b"newer", written.context)
+        assert program.values(KEYS[1], r=3) == (b"newer",)
+
+
+def test_values_that_are_too_large_to_report_are_replaced_too():
+    with started() as (run, owners):
+        program, size = Program(run, "program"), run.cluster.config.settings.limits.value_bytes
+        keys = KEYS[: 2 + run.cluster.config.settings.limits.batch_bytes // size]
+        with down(run, owners[0], program):
+            program.put_many(dict.fromkeys(keys, bytes(size)))
+        program.delete_many(keys)
+        assert not any(program.values(key, r=3) for key in keys)
+
+
+@PATHS
+def test_delete_replaces_a_hedged_put_that_has_not_reached_the_first_owner(native):
+    with started(native) as (run, owners):
+        first, second = run.cluster.coordinators
+        login, logout = Program(run, "login", first), Program(run, "logout", second)
+        release = hold(first, owners[0])
+        login.put("k", b"logged in")
+        logout.delete("k")
+        release()
+        run.world.run(3)
+        assert logout.values(r=3) == ()
+
+
+@PATHS
+def test_owner_that_lost_its_disk_does_not_complete_the_quorum(native, monkeypatch):
+    with started(native, coordinators=1) as (run, owners):
+        program = Program(run, "program")
+        with down(run, owners[2], program):
+            program.put_many({"k": b"old", "sloppy": b"old", "strict": b"old"})
+        monkeypatch.setattr(Rebuild, "on_tick", lambda *args: [])
+        with down(run, owners[0], program, "wipe"):
+            pass
+        release = hold(run.cluster.coordinators[0], owners[1])  # which has the only copies
+        run.world.after(0.05, None, release)
+        program.delete("k")
+        assert program.values(r=2) == ()
+        owners[1].stop()
+        program.put("sloppy", b"new", strict=False)
+        with pytest.raises(OperationTimeoutError, match="older value may remain") as raised:
+            program.delete("strict")
+        assert raised.value.maybe_applied
+
+
+@PATHS
+@pytest.mark.parametrize("later", ["without a context", "with a context", "beside it"])
+@pytest.mark.parametrize("late_message", ["request", "copies"])
+def test_delayed_attempt_replaces_nothing_that_was_written_after_the_call(
+    native, later, late_message, second_puts
+):
+    with started(native) as (run, owners):
+        stalled, other = run.cluster.coordinators
+        program = Program(run, "program", stalled)
+        with down(run, owners[0], program):
+            program.put("k", b"old")
+        if late_message == "request":
+            stalled.process.pause()
+        else:
+            releases = [hold(stalled, owner) for owner in owners[1:]]
+            run.world.after(0.002, None, stalled.process.pause)
+        for ends in (program.name, other.name), (other.name, program.name):
+            run.cluster.network.heal(*ends)
+        program.put("k", b"first")
+        contexts = {"with a context": program.get("k").context, "beside it": b""}
+        program.put("k", b"later", contexts.get(later))
+        stalled.process.resume()
+        for release in releases if late_message == "copies" else ():
+            release()
+        run.world.run(3)
+        assert len(second_puts) == 1
+        expected = {b"first", b"later"} if later == "beside it" else {b"later"}
+        assert set(program.values(r=3)) == expected
+
+
+@PATHS
+def test_concurrent_puts_at_different_owners_do_not_replace_each_other_to_nothing(native):
+    with started(native) as (run, owners):
+        first, second = run.cluster.coordinators
+        cut(run, second, owners[0])
+        programs = Program(run, "a", first), Program(run, "b", second)
+        for key in KEYS[:10]:
+            tasks = [one.start("put", key, one.name.encode()) for one in programs]
+            for task in tasks:
+                programs[0].result(task)
+            assert set(programs[0].values(key, r=3)) in ({b"a"}, {b"b"}, {b"a", b"b"})
+
+
+@PATHS
+def test_healthy_puts_need_no_second_put_even_for_a_contended_key(native, second_puts, monkeypatch):
+    with started(native) as (run, _):
+        programs = [Program(run, f"p{number}") for number in range(4)]
+        in_python = []
+        for cls, name in (Coordinator, "take_over"), (Replica, "on_merge"):
+            usual = getattr(cls, name)
+            monkeypatch.setattr(cls, name, lambda *a, usual=usual: in_python.append(a) or usual(*a))
+        for _ in range(30):
+            tasks = [one.start("put", "k", one.name.encode()) for one in programs]
+            for task in tasks:
+                programs[0].result(task)
+        assert len(programs[0].values(r=3)) == 1
+    assert not second_puts and not (native and in_python)
+
+
+def test_write_whose_second_put_fails_has_an_unknown_outcome(monkeypatch):
+    with started(coordinators=1) as (run, owners):
+        program, usual = Program(run, "program"), operations.second_put
+        with down(run, owners[0], program):
+            program.put("k", b"old")
+
+        def cut_off(*args):
+            cut(run, program, run.cluster.coordinators[0])
+            return usual(*args)
+
+        monkeypatch.setattr(operations, "second_put", cut_off)
+        with pytest.raises(OperationTimeoutError, match="older value") as raised:
+            program.put("k", b"new")
+        assert raised.value.maybe_applied
+
+
+def test_cancelled_put_is_not_made_again(second_puts):
+    with started() as (run, owners):
+        program = Program(run, "program")
+        with down(run, owners[0], program):
+            program.put("k", b"old")
+        task = program.start("put", "k", b"cancelled")
+        run.world.after(0.0002, program.worker.process, task.cancel)
+        run.world.run(1)
+        assert set(program.values(r=3)) == {b"old", b"cancelled"} and not second_puts
+
+
+def test_writes_succeed_among_nodes_of_the_previous_release():
+    with started(release=Level.BLOCKS) as (run, _):
+        program = Program(run, "program")
+        program.put("k", b"old")
+        program.put("k", b"new")
+        assert program.values(r=3) == (b"new",)
