@@ -34,6 +34,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
 from dynamo_ray.core.versions.pruning import digest_of_writers
+from dynamo_ray.core.versions.self_contained import MARKED_MS
 from dynamo_ray.core.versions.version import SIMPLE_HEAD, SIMPLE_WRITER, decode, digest
 
 # After a key's expiry, nodes stop copying it, and a little later they drop it. The first wait
@@ -84,6 +85,9 @@ class Reaper:
         """The wall time after which a put may still be retried."""
         shortest_s = min(times.purge_s, times.grace_s)
         self._ignore_ms = int(max(2 * TOLERANCE_S, min(IGNORE_AFTER_S, shortest_s)) * 1000)
+        # Rule one-event: `update` can make a duplicate five time-outs after its first attempt, and
+        # the marker that hides it must last until it has expired too.
+        self._ignore_ms += max(0, int(5 * times.timeout_max_s * 1000) - MARKED_MS)
         self._drop_ms = self._ignore_ms + int(min(DROP_AFTER_S, shortest_s) * 1000)
         self._grace_ms = int(times.grace_s * 1000)
         self._message_ms = int(times.max_message_lifetime_s * 1000)

@@ -19,6 +19,9 @@ from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
+from dynamo_ray.core.versions.garbage import Fate, fate_of
+from dynamo_ray.core.versions.self_contained import SELF_CONTAINED
 from dynamo_ray.core.versions.version import Kind, decode, digest
 from tests.core.histories import dot, incarnation, node_id, placement, state, version, writer
 
@@ -435,3 +438,23 @@ def test_wakes_for_other_work_do_not_multiply_the_timers_of_a_scan(monkeypatch) 
     at = node(**{str(number): TOMBSTONE for number in range(10 * sweep.DICT_SLICE)})
     tick(at, 0, LATE)
     assert [len(at.sweeper.on_wake(now_ms)) for now_ms in (0, 0, 2, 2, 2)] == [0, 0, 1, 0, 0]
+
+
+@pytest.mark.parametrize("timeout_max_s", [10, 120])
+def test_marker_outlasts_the_last_duplicate_that_an_update_can_make(timeout_max_s):
+    # The manual: `update` resends its write up to four times, each within the longest time-out.
+    expiry_ms, settings = 10**6, Settings(partitions=1, times=Times(timeout_max_s=timeout_max_s))
+    deleted = state(version(dot("a", 1), None)._replace(expiry_ms=expiry_ms))
+    marked = with_mark(
+        deleted.replace(writer("a"), writer("a")[:-8] + SELF_CONTAINED.to_bytes(8, "big")),
+        mark_of(bytes(16), b"i" * 16),
+    )
+    reaper = reaping.Reaper(Replica(A, settings, [{}], frozenset({0})), RING, settings)
+    reaper.is_enabled = True
+
+    def is_dropped_at(wall_ms):
+        reaper.on_time(wall_ms, wall_ms, NOBODY)
+        return fate_of(marked, reaper.due) == Fate.DROPPABLE
+
+    duplicate_expires_ms = expiry_ms + 5 * timeout_max_s * 1000
+    assert not is_dropped_at(duplicate_expires_ms) and is_dropped_at(duplicate_expires_ms + 30_000)
