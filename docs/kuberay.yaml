@@ -84,8 +84,8 @@ spec:
             # With a wheel and constraints.txt in `dist`, as in docs/operating/machines.md:
             # FROM rayproject/ray:2.61.0-py311
             # COPY dist /tmp/dist
-            # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.7.0-*.whl)[lua]"
-            image: &image registry.example/dynamo-ray:0.7.0
+            # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.8.0.dev0-*.whl)[lua]"
+            image: &image registry.example/dynamo-ray:0.8.0.dev0
             # What each is for is in cluster.yaml.
             env:
               - {name: RAY_grpc_client_keepalive_time_ms, value: "0"}

@@ -32,6 +32,7 @@ COMMITS = {
     "0.6.0, level 5": "c3ef2f1a",
     "0.6.0, level 8": "c8b8007c",
     "0.7.0.dev0": "41baebcf",
+    "0.7.0": "b1938593",
 }
 # The build from which every CI run upgrades a cluster under load: 0.7.0.dev0 at feature level 10.
 BASELINE = "53766736"
