@@ -15,7 +15,7 @@ from tests.architecture.modules import ROOT, all_modules
 INVARIANTS = ROOT / "docs" / "internals" / "invariants.md"
 TOP_LEVEL = set(
     "pyproject.toml README.md CHANGELOG.md LICENSE Makefile cluster.yaml constraints.txt"
-    " CONTRIBUTING.md SECURITY.md docs examples dynamo_ray cli tests benchmarks".split()
+    " CONTRIBUTING.md SECURITY.md docs examples dynamo_ray cli tests benchmarks specs".split()
 )
 MAX_FILES = 25
 WITHOUT_SOURCE = {"architecture", "benchmarks", "scenarios", "stored", "support", "system"}
