@@ -366,6 +366,8 @@ class Member:
         elif kind in (NEWS, DIGESTS):
             self._gossip.handle(connection, call, kind, fields)
         elif kind == STATUS:
+            if connection.role == PEER:
+                self.time.on_asked(fields)
             connection.reply(call, STATUSED, (json.dumps(self._status_for(fields)),))
         elif kind == WHERE:
             self._reply_where(connection, call, fields)
@@ -441,6 +443,7 @@ class Member:
         self._gossip.on_connected(node)
 
     def _on_heard(self, node: bytes, at: float) -> None:
+        self.time.on_heard(node)
         if self.detector.on_heard(node, at):
             self._report_suspicion(frozenset())
 
