@@ -60,7 +60,8 @@ class RedisPort(Service):
             self.stop_serving()
             if self.server is None:
                 settings, tokens = self._coordinator.settings, map(client_token, self._secrets)
-                self.server = RedisServer(self._ask, settings, tokens, host.resident)
+                wall_ms = self._coordinator.time.wall_ms
+                self.server = RedisServer(self._ask, settings, tokens, host.resident, wall_ms)
                 self._has_lua = has_lua()
             self.port = port
             if self._has_lua:

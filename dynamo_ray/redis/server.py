@@ -58,11 +58,16 @@ class OpenConnection(Protocol):
 
 class RedisServer:
     def __init__(
-        self, ask: Ask, settings: Settings, tokens: Iterable[str], used_memory: Callable[[], int]
+        self,
+        ask: Ask,
+        settings: Settings,
+        tokens: Iterable[str],
+        used_memory: Callable[[], int],
+        wall_ms: Callable[[], int],
     ) -> None:
         self.settings = settings
         self.used_memory = used_memory
-        self.store = Store(ask, settings)
+        self.store = Store(ask, settings, wall_ms)
         self.key_count = KeyCount(self.store)
         self.plain_gets = PlainGets(ask, settings.times.timeout_s)
         self.cursors = Cursors()

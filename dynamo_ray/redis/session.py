@@ -90,7 +90,7 @@ class Session:
 
     def wall_s(self) -> float:
         """Return the Unix time in seconds, for the Redis command TIME."""
-        return runtime.wall_s()
+        return self.server.store.wall_s()
 
     def mute(self, mode: bytes) -> None:
         """Apply CLIENT REPLY ON, OFF or SKIP. SKIP mutes its own reply and the next one."""

@@ -13,6 +13,7 @@ from typing import Any
 from dynamo_ray.add_ons import SETS_PREFIX
 from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
+from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.settings import MIB, Settings
@@ -53,8 +54,10 @@ def report_bug(error: Exception, where: str = "in a Redis command") -> None:
 class Store:
     """Runs the reads and writes of all Redis connections, by doing the I/O for a `Scheduler`."""
 
-    def __init__(self, ask: Ask, settings: Settings) -> None:
+    def __init__(self, ask: Ask, settings: Settings, wall_ms: Callable[[], int]) -> None:
         self._ask = ask
+        self.wall_ms = wall_ms
+        """Returns the cluster's time, by which owners that restart tell the age of a key."""
         self._times = settings.times
         self.timeout_s = settings.times.timeout_s
         self._scheduler = Scheduler(runtime.random_bytes(CLIENT_BYTES), settings.limits)
@@ -122,6 +125,11 @@ class Store:
         if not self._is_scheduled:
             self._schedule()
 
+    def wall_s(self) -> float:
+        """Return the cluster's time, with the system clock's microseconds."""
+        system_s, cluster_s = runtime.wall_s(), self.wall_ms() / 1000
+        return system_s if abs(system_s - cluster_s) < TOLERANCE_S else cluster_s
+
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
         """Return whether the commands started at `began` seem to have timed out in the cluster.
 
@@ -174,7 +182,7 @@ class Store:
             return
         self._is_scheduled = False
         scheduler, now = self._scheduler, runtime.monotonic()
-        for request in scheduler.advance(now, runtime.wall_ms()):
+        for request in scheduler.advance(now, self.wall_ms()):
             deadline = min([row.deadline for row in request.batch.rows])
             expires = min(deadline, now + self.timeout_s) + LAST_ATTEMPT_SHARE * self.timeout_s
             self._ask(request.message, expires, partial(self._on_reply, request))
@@ -206,7 +214,7 @@ class Store:
             self._advance()
 
     def _on_reply(self, request: Request, reply: Any) -> None:
-        self._scheduler.on_reply(request, reply, runtime.monotonic(), runtime.wall_ms())
+        self._scheduler.on_reply(request, reply, runtime.monotonic(), self.wall_ms())
         if not self._is_scheduled:
             self._schedule()
 

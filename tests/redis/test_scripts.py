@@ -28,9 +28,9 @@ def new_budget():
 
 @pytest.fixture
 def evaluate():
-    def evaluate(source, cell=None, budget=None):
+    def evaluate(source, cell=None, budget=None, wall_s=2e9):
         script = runner.Script(source.encode(), True)
-        return runner.run(script, [b"k"], [], cell, Limits(), budget or new_budget())
+        return runner.run(script, [b"k"], [], cell, Limits(), budget or new_budget(), wall_s)
 
     return evaluate
 
@@ -230,9 +230,8 @@ def test_unpack_takes_its_bounds_as_text_as_they_come_in_argv(evaluate):
     assert evaluate("return {unpack({7, 8, 9}, '2', '2')}") == [8]
 
 
-def test_time_in_a_script_follows_the_coordinators_clock(evaluate, monkeypatch):
-    monkeypatch.setattr(runner.runtime, "wall_s", lambda: 0.0)
-    assert int(evaluate("return redis.call('time')[1]")) < 86_400
+def test_time_in_a_script_follows_the_coordinators_clock(evaluate):
+    assert int(evaluate("return redis.call('time')[1]", wall_s=0.0)) < 86_400
 
 
 def test_metamethods_of_a_table_returned_by_a_lua_script_do_not_run(evaluate):

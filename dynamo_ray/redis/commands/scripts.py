@@ -45,7 +45,7 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
             cell.require_read()  # a command's shortcut cannot stand for the whole script
-        return runner.run(allowed, keys, arguments, cell, session.limits, budget)
+        return runner.run(allowed, keys, arguments, cell, session.limits, budget, session.wall_s())
 
     def run_without_key(_: list[Reply]) -> Reply:
         try:

@@ -12,7 +12,6 @@ import signal
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.process import runtime
 from dynamo_ray.redis.logic.budget import MAX_SCRIPT_S, Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError, NeedsRead, Refusal
 from dynamo_ray.redis.logic.jobs import Words
@@ -44,7 +43,13 @@ def check_syntax(source: bytes, budget: Budget) -> None:
 
 
 def run(
-    script: Script, keys: Words, arguments: Words, cell: Cell | None, limits: Limits, budget: Budget
+    script: Script,
+    keys: Words,
+    arguments: Words,
+    cell: Cell | None,
+    limits: Limits,
+    budget: Budget,
+    wall_s: float,
 ) -> Reply:
     """Run a Lua script against `cell`, the local copy of its Redis key, and return the reply.
 
@@ -55,7 +60,7 @@ def run(
     an unsupported feature aborts the script, even inside `pcall`, and discards its writes.
     """
     key = cell and cell.fields(), limits.key_bytes, limits.value_bytes
-    inputs = Inputs(keys, arguments, script.may_write, *key, runtime.wall_s())
+    inputs = Inputs(keys, arguments, script.may_write, *key, wall_s)
     try:
         reply, changed = _outcome(script.body, inputs, budget)
     except OverBudget:
