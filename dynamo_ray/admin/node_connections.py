@@ -43,6 +43,7 @@ class NodeConnections:
         self._connections: dict[bytes, Connection] = {}
         self._reaching = asyncio.Lock()
         self._not_before: dict[bytes, float] = {}
+        self._has_discovered = False
 
     @property
     def placement(self) -> Placement:
@@ -62,6 +63,7 @@ class NodeConnections:
             visited.update(new)
             await self.reach(new)
             await self.learn(new)
+        self._has_discovered = True
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
         for reply in (await self.ask_all(nodes, VIEW)).values():
@@ -139,6 +141,12 @@ class NodeConnections:
             connection = await connect(record.host, record.port, self._credentials, server_id=node)
         except WireError:
             return  # the caller reports the node as missing
+        if self._has_discovered:  # it may know that a node reached earlier has been replaced
+            try:
+                self._on_view(await connection.request(VIEW, (), ANSWER_S))
+            except CallError:
+                connection.close()
+                return
         self._connections[node] = connection
 
 

@@ -138,7 +138,14 @@ class Reader:
                     )
                 )
                 by_node: Any = {ask.node: page for ask, page in zip(asks, pages, strict=True)}
-                effects = machine.on_pages(by_node)
+                if isinstance(machine, PartitionScan) and self._has_removed(machine.nodes):
+                    effects = machine.on_ring(*await self._owners_of(partition))
+                else:
+                    effects = machine.on_pages(by_node)
+
+    def _has_removed(self, nodes: Sequence[bytes]) -> bool:
+        # A replaced stand-in changes no epoch, and may hold deleted values (rule joint-removal).
+        return not self._nodes.placement.view.removals.keys().isdisjoint(nodes)
 
     async def _owners_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
         """Connect to a partition's nodes; return (fallback replicas, owners, ownership epoch)."""

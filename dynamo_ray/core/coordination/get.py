@@ -4,6 +4,9 @@ An owner counts towards R only if it cannot have lost writes. If fewer than R co
 fails. A sloppy get then reads from fallback replicas too, and flags the values as possibly stale
 ("degraded"). In a degraded read, a missing key is an error, because it may exist on another node.
 See Dynamo §4.5 and §5.
+
+What a stand-in returns goes only into a degraded answer, and never into a repair. It may have been
+replaced, which changes no partition's epoch, and hold deleted values (rule joint-removal).
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ class Get:
         self._not_awaited: set[bytes] = set()
         self._counted: set[bytes] = set()
         self._answers: dict[bytes, States] = {}
-        self._merged: list[bytes | None] | None = None
+        self._merged: list[bytes | None] | None = None  # the answer, with the later replies
         self._busy = 0  # owners that refused because of load
         self.answered = False
         self.closed = False
@@ -104,10 +107,11 @@ class Get:
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
         """Discard the replies of nodes that left the cluster, and read from their replacements."""
         effects: list[OperationEffect] = []
-        for node in sorted(self._counted & nodes) if not self.answered else ():
+        for node in sorted(nodes.intersection(self._answers)) if not self.answered else ():
             self._counted.discard(node)
             del self._answers[node]
-            effects += self._fetch_from(node)
+            if node in self._route.owners:
+                effects += self._fetch_from(node)
         return effects
 
     def on_deadline(self) -> list[OperationEffect]:
@@ -164,7 +168,8 @@ class Get:
         self.answered = True
         degraded = len(self._counted) < self._r
         absent: States = [None] * len(self._fetch.keys)
-        self._merged = merge_columns(list(self._answers.values()) or [absent])
+        columns = list(self._answers.values()) if degraded else self._of_owners()
+        self._merged = merge_columns(columns or [absent])
         failures: tuple[Failure, ...] = ()
         states: list[bytes | None] = list(self._merged)
         if degraded:
@@ -183,11 +188,16 @@ class Get:
             return Code.OVERLOADED, self._r, counted, OVERLOADED_TEXT
         return Code.UNAVAILABLE if in_time else Code.UNKNOWN, self._r, counted, ""
 
+    def _of_owners(self) -> list[States]:
+        return [states for node, states in self._answers.items() if node in self._route.owners]
+
     def _repair(self) -> list[OperationEffect]:
         assert self.answered and not self._pending
-        merged = self._merged
-        if merged is None:
+        merged, of_owners = self._merged, self._of_owners()
+        if merged is None or not of_owners:
             return []
+        if len(of_owners) < len(self._answers):
+            merged = merge_columns(of_owners)
         effects: list[OperationEffect] = []
         for owner in self._route.owners:
             held = self._answers.get(owner)

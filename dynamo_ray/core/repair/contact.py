@@ -23,6 +23,8 @@ class Contact:
     def on_view(self, view: View) -> None:
         self._is_member = self._me not in view.removals
         self.interrupted.difference_update(view.removals)
+        if not self._is_member:  # an owner that refuses hints now may take them much later
+            self.interrupted.update(view.nodes())
 
     def on_interrupted(self, nodes: Iterable[bytes]) -> None:
         self.interrupted.update(nodes)

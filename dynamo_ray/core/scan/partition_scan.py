@@ -83,6 +83,11 @@ class PartitionScan:
         self._missing: set[bytes] = set()
         self._place(stand_ins, owners, epoch)
 
+    @property
+    def nodes(self) -> list[bytes]:
+        """The nodes that the scan reads at present."""
+        return self._stand_ins + self._owners
+
     def start(self) -> list[ScanEffect]:
         self._at_owners = False
         return self._request(self._stand_ins) or self._request_from_owners()

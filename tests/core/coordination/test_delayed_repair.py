@@ -78,7 +78,7 @@ def test_read_repair_is_immediate_for_an_old_write_or_a_write_that_was_retried(
     assert node == OWNERS[1] and at.on_tick(0.2, WALL) == at.on_tick(0.3, WALL) == []
 
 
-def test_delayed_read_repair_copies_a_version_from_a_fallback_replica_to_an_owner() -> None:
+def test_version_of_a_stand_in_is_not_repaired_later_either() -> None:
     at, down = coordinator(), frozenset(OWNERS[1:])
     at.on_suspected(down, down, 0.0, WALL)
 
@@ -89,8 +89,7 @@ def test_delayed_read_repair_copies_a_version_from_a_fallback_replica_to_an_owne
         return out + [effect for one in lost for effect in at.on_failure(one.call, False, 0, WALL)]
 
     assert not repairs_in(answer(ask(at, GET))) and at.on_tick(0.2, WALL) == []
-    ((node, repair),) = repairs_in(answer(at.on_tick(0.3, WALL)))
-    assert (node, repair.states) == (OWNERS[0], [RECENT])
+    assert at.on_tick(0.3, WALL) == []
 
 
 @pytest.mark.parametrize(("size", "most"), [(1000, 10), (1, BATCH_KEYS)])

@@ -120,7 +120,7 @@ def test_get_is_flagged_possibly_stale_if_fallback_replicas_answer_for_owners() 
     assert get.on_fetched(F, Fetched([None], complete=False)) == [found(NEW, degraded=True)]
     assert not get.closed  # A and B may still answer
     get.on_failure(A)
-    assert get.on_failure(B) == [repair(C, NEW)]
+    assert get.on_failure(B) == [], "a stand-in's copy travels only as its hint"
 
 
 def test_answer_of_a_suspected_owner_counts_toward_the_quorum() -> None:
@@ -197,7 +197,7 @@ def test_fallback_replicas_are_asked_if_owners_may_have_incomplete_logs() -> Non
     get.on_fetched(C, Fetched([OLD]))
     get.on_fetched(D, Fetched([NEW], complete=False))
     get.on_failure(E)
-    assert get.on_failure(F) == [found(NEW, degraded=True)] + [repair(n, NEW) for n in (A, B, C)]
+    assert get.on_failure(F) == [found(NEW, degraded=True), repair(A, OLD), repair(B, OLD)]
 
 
 # Deadlines.
@@ -297,16 +297,16 @@ class Driver:
                 assert effect.node not in self.mended
                 self.mended[effect.node] = effect.message.states[0]
 
-    def together(self) -> bytes | None:
+    def together(self, with_stand_ins: bool = False) -> bytes | None:
         merged: bytes | None = None
-        for held in self.answers.values():
-            if held is not None:
+        for node, held in self.answers.items():
+            if held is not None and (with_stand_ins or node in (A, B, C)):
                 merged = held if merged is None else merge(merged, held)
         return merged
 
     def judge(self, outcome: GetOutcome) -> None:
         assert outcome.degraded == (len(self.counted) < self.r)
-        merged = self.together()
+        merged = self.together(with_stand_ins=outcome.degraded)
         if not outcome.degraded:
             assert not outcome.failures and outcome.states == [merged]
         elif self.strict or merged is None:
@@ -391,3 +391,13 @@ def test_get_discards_the_reply_of_a_node_replaced_during_the_read_and_asks_its_
     assert get.on_fetched(B, Fetched([OLD])) == []
     assert get.on_fetched(A, Fetched([NEW])) == [found(merge(OLD, NEW))]
     assert get.on_removed(frozenset({A})) == [], "the get is already answered"
+
+
+def test_get_discards_the_replies_of_replaced_nodes_that_did_not_count() -> None:
+    get = new_get(B, C)
+    get.start()
+    get.on_fetched(A, Fetched([OLD], complete=False))
+    get.on_fetched(D, Fetched([BESIDE], complete=False))
+    assert get.on_removed(frozenset({A, D})) == ask(A)
+    get.on_fetched(B, NOTHING)
+    assert get.on_deadline() == [Done(GetOutcome([None], True, (Failure(0, Code.UNKNOWN, 2, 1),)))]
