@@ -14,8 +14,9 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.rerouting import TRIES, Part, reroute
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import OperationEffect, Send
-from dynamo_ray.core.messages.messages import Code, Fetched, Merged, Mint, Minted, Refused
+from dynamo_ray.core.messages.messages import Code, Fetched, Merge, Merged, Mint, Minted, Refused
 from dynamo_ray.core.messages.unions import DataRequest
+from dynamo_ray.core.versions.version import siblings
 
 
 class NodeCall(NamedTuple):
@@ -38,7 +39,16 @@ class NodeCall(NamedTuple):
 class Operation(KeyGroup):
     """A put or get in flight, for those keys of a client request that have the same owners."""
 
-    __slots__ = ("begun_ms", "end", "group", "reached", "ring", "state_machine", "suspected")
+    __slots__ = (
+        "begun_ms",
+        "end",
+        "group",
+        "has_siblings",
+        "reached",
+        "ring",
+        "state_machine",
+        "suspected",
+    )
     results: PutRequest | GetRequest
 
     def __init__(
@@ -63,6 +73,8 @@ class Operation(KeyGroup):
         # For each node that was sent messages, the nodes for which they were meant. This keeps one
         # copy from counting for two owners.
         self.reached: dict[bytes, set[bytes]] = {}
+        # Whether a node has answered the mint with the key's other versions, as for a retry.
+        self.has_siblings = False
 
     def is_obsolete(self, send: Send[DataRequest]) -> bool:
         if not isinstance(send.message, Mint):
@@ -70,7 +82,7 @@ class Operation(KeyGroup):
         return not (isinstance(self.state_machine, Put) and self.state_machine.mints_at(send.node))
 
     def parts(self, send: Send[DataRequest], ring: Ring) -> list[Part]:
-        if ring is not self.ring:
+        if ring is not self.ring and self._may_reroute(send, ring):
             parts = reroute(ring, self.owners, send.node, send.message)
             if parts and self._is_free(parts, send):
                 return parts
@@ -91,7 +103,7 @@ class Operation(KeyGroup):
         a new owner is suspected to be down.
         """
         send = call.send
-        if call.tries >= TRIES or self.is_obsolete(send):
+        if call.tries >= TRIES or self.is_obsolete(send) or not self._may_reroute(send, ring):
             return None
         parts = reroute(ring, self.owners, send.node, send.message, call.part.rows)
         nodes = {part.node for part in parts or ()}
@@ -108,11 +120,22 @@ class Operation(KeyGroup):
             if isinstance(reply, Merged):
                 return machine.on_merged(node, reply, message)
             if isinstance(reply, Minted):
+                if reply.contexts:
+                    self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
                 return machine.on_minted(node, reply)
         elif isinstance(reply, Fetched):
             return machine.on_fetched(node, reply)
         maybe_applied = reply.maybe_applied if isinstance(reply, Failed) else True
         return machine.on_failure(node, maybe_applied, message)
+
+    def _may_reroute(self, send: Send[DataRequest], ring: Ring) -> bool:
+        # Rule joint-removal: a replaced node may hold values whose tombstones are gone. What it
+        # returned keeps the epoch under which it was read, so the present owners refuse it.
+        if not isinstance(send.message, Merge):
+            return True
+        if isinstance(self.state_machine, Get):
+            return False
+        return not self.has_siblings or {one.node for one in ring.members} >= set(self.reached)
 
     def _is_free(self, parts: Sequence[Part], send: Send[DataRequest]) -> bool:
         # The messages `parts` may replace `send` only if no node would count twice in the quorum.
