@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from dynamo_ray.client.arguments import Key, Row
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.results import Found, Written
+from dynamo_ray.client.results import CONCURRENT, Found, Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.crdt.change_queue import ChangeQueue, QueuedChange
 from dynamo_ray.crdt.logic.entries import Edit
@@ -94,7 +94,8 @@ class RecordingClient(AsyncClient):
         worker.history.add_write(write)
         # Once the change is acknowledged, a further put only confirms its compaction.
         is_done = any(put.has_change and put.write.outcome == OK for put in call.puts)
-        if not _is_reservation(write) and not is_done:
+        replaces_nothing = value is None and context == CONCURRENT  # see client/rewriting.py
+        if not _is_reservation(write) and not is_done and not replaces_nothing:
             is_compaction = call.read is not None and write.context == call.read.token
             # A compaction before the reservation only makes room for it.
             has_change = self._is_reserved or not lasting_additions(self._batch)
