@@ -31,6 +31,7 @@ from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, written_of
+from dynamo_ray.client.rewriting import RewriteReader
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.tracing.requests import traced
 from dynamo_ray.client.tracing.spans import with_spans
@@ -227,8 +228,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         budget.begin(self._shared.traffic.overall_s(options.timeout_s))
         turn = await self._lock(key_bytes(key), budget)
         try:
-            with budget.step() as left_s:
-                return turn, await self._raw.get(key, timeout_s=left_s)
+            return turn, await RewriteReader(self._raw, key_bytes(key), budget).read()
         except BaseException:
             turn.end()
             raise

@@ -30,9 +30,8 @@ from typing import NamedTuple, Protocol
 
 from dynamo_ray.client.arguments import Row, put_row
 from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
+from dynamo_ray.client.rewriting import Client, RewriteReader
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.backoff import Backoff
@@ -86,17 +85,14 @@ class Changes(Protocol):
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]: ...
 
 
-class RawClient(Writer, Protocol):
+class RawClient(Client, Writer, Protocol):
     """The AsyncClient methods that CRDTs need. Values are raw bytes."""
 
     _shared: SharedSession
     _opened: OpenedKeys
-    _put_options: BatchOptions
 
     @property
     def _changes(self) -> Changes: ...
-    @property
-    def session(self) -> Session: ...
     @property
     def timeout_s(self) -> float: ...
     async def _write_back(
@@ -157,6 +153,7 @@ class _Change:
         self._client, self._key, self._kind, self._ttl_s = target
         self._edit = edit
         self._budget = budget
+        self._reader = RewriteReader(self._client, self._key, budget)
         self._reserved: Dot | None = None
         self._context = CONCURRENT  # covers this change's reservation and compaction notices
         self._notices: list[Dot] = []
@@ -224,6 +221,7 @@ class _Change:
                 raise OperationTimeoutError(error.required, error.received, False) from None
             if (dot := reserved_dot(_clock_of(context))) is not None:
                 self._reserved, self._context = dot, context
+                self._reader.on_written([dot])
                 return
         raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")
 
@@ -553,8 +551,7 @@ class _Change:
 
     async def _get(self) -> Found:
         began = runtime.monotonic(), runtime.wall_ms()
-        with self._budget.step() as left_s:
-            found = await self._client.get(self._key, timeout_s=left_s)
+        found = await self._reader.read()
         self._read_at[id(found)] = began
         return found
 

@@ -70,6 +70,7 @@ class SteppedClient:
             apply=lambda target, edit, _: target.write(edit, TimeBudget(None))
         )
         self._put_options = types.SimpleNamespace(request=types.SimpleNamespace(quorum=0))
+        self._get_options = self._put_options
         self.session = types.SimpleNamespace(settings=Settings())
 
     async def get(self, key, timeout_s):

@@ -36,10 +36,10 @@ def answer(setup, put_reply=lambda: PUT_DONE):
 def test_blocking_update_bypasses_the_event_loop_and_preserves_quorums_context_and_ttl(setup):
     answer(setup)
     with blocked_loop(setup):
-        client = setup.client.with_options(r=1, w=3)
+        client = setup.client.with_options(r=3, w=1)
         assert client.update("key", lambda value: value + b", new").context == b"context"
     get, put = setup.coordinator.asked
-    assert (get.options.quorum, put.options.quorum) == (1, 3)
+    assert (get.options.quorum, put.options.quorum) == (3, 1)
     assert (put.values, put.contexts) == ([b"old, new"], [b"seal" + clock_of(HELD)])
     assert put.ttls_ms == [absolute_ttl(EXPIRY_MS)]
 
