@@ -43,7 +43,7 @@ def test_table_finds_the_same_garbage_as_python():
     for _ in range(40):
         bounds = [writer(node, rng.choice((0, 1, SELF_CONTAINED))) for node in rng.sample("abc", 2)]
         times = rng.choice((-1, 1, 2, 3, 4, 60_003)), rng.randint(-1, 5), rng.randint(-1, 3)
-        due = Due(*times, b"".join(bounds))
+        due = Due(*times, b"".join(sorted(bounds)))
         end, *found = table.garbage(-1, 300, *due)
         assert end == 0 and Garbage(*found) == garbage_in(table, list(table)[::-1], due)
         kinds |= {kind for kind, some in enumerate(found) if some}

@@ -25,12 +25,16 @@ class BackedUp:
         self.last_ms = UNKNOWN
         self._highest: dict[bytes, bytes] = {}
         self._removed: Collection[bytes] = ()
+        self._without_backup: bytes | None = None  # `bounds` asks for it at every tick
+        self.has_lost_a_part = False
+        """Whether a node has gone whose own record may not have reached the others."""
 
     def on_nodes(self, nodes: Iterable[bytes], removed: Collection[bytes]) -> None:
         """Set the cluster's present and former nodes."""
         known = {node: _lowest(node) for node in nodes} | self._highest
         self._highest = {node: one for node, one in known.items() if node not in removed}
-        self._removed = removed
+        self._removed, self._without_backup = removed, None
+        self.has_lost_a_part |= len(self._highest) < len(known)
 
     def on_page(self, writers: Iterable[bytes], wall_ms: int) -> None:
         """Record that values of these writer ids are being sent to a backup."""
@@ -40,6 +44,11 @@ class BackedUp:
     def add(self, writers: Iterable[bytes], wall_ms: int) -> None:
         """Record that a backup at `wall_ms` may hold values of these and all lower writer ids."""
         self._raise_to(writers, wall_ms - wall_ms % -ROUNDING_MS)
+
+    def widen(self, writers: Iterable[bytes]) -> None:
+        """Record that the last backup, if there was one, may hold these and lower writer ids."""
+        self._raise_to(writers, self.last_ms)
+        self.has_lost_a_part = False
 
     def encode(self) -> bytes:
         return self.last_ms.to_bytes(TIME_BYTES, "big") + b"".join(sorted(self._highest.values()))
@@ -51,20 +60,24 @@ class BackedUp:
     def bounds(self, since_ms: int) -> bytes:
         """Return one writer id per node, above which the backups after `since_ms` hold no value.
 
-        The ids are concatenated. For a node that is not among them, there is no such bound.
+        The ids are sorted and concatenated. For a node that is not among them, there is no bound.
         """
         if self.last_ms == UNKNOWN:
             return b""
         if self.last_ms > max(since_ms, NO_BACKUP):
-            return b"".join(self._highest.values())
-        return b"".join(map(_lowest, (*self._highest, *self._removed)))
+            return b"".join(sorted(self._highest.values()))
+        if self._without_backup is None:
+            self._without_backup = b"".join(map(_lowest, sorted({*self._highest, *self._removed})))
+        return self._without_backup
 
     def _raise_to(self, writers: Iterable[bytes], last_ms: int) -> None:
         self.last_ms = max(self.last_ms, last_ms)
         for writer in writers:
             node = writer[:NODE_BYTES]
-            if writer > self._highest.get(node, b"") and node not in self._removed:
-                self._highest[node] = writer
+            if node in self._removed:
+                self.has_lost_a_part = True  # the record is from before the removal
+            elif writer > self._highest.get(node, b""):
+                self._highest[node], self._without_backup = writer, None
 
 
 def _lowest(node: bytes) -> bytes:

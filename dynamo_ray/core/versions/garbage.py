@@ -7,11 +7,12 @@ repair/reap.py sets the times at which it is due. native/table/garbage.c has the
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
-from dynamo_ray.core.versions.clock import NODE_BYTES
+from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES
 from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, is_mark, visible_state
 from dynamo_ray.core.versions.expiry import DELETED_MS
 from dynamo_ray.core.versions.pruning import (
@@ -22,7 +23,6 @@ from dynamo_ray.core.versions.pruning import (
     missing_writers,
     relies_on_clock,
     row_checksums,
-    writers_in,
 )
 from dynamo_ray.core.versions.self_contained import is_droppable, is_flagged
 from dynamo_ray.core.versions.version import (
@@ -57,10 +57,12 @@ class Due(NamedTuple):
 
     def may_be_backed_up(self, writer: bytes) -> bool:
         """Return whether a backup younger than `grace_s` may hold a value of this writer id."""
-        for bound in writers_in(self.backups):
-            if bound[:NODE_BYTES] == writer[:NODE_BYTES]:
-                return writer <= bound
-        return not is_mark(writer)
+        # There is a bound for every node that the cluster has ever had.
+        backups, node = self.backups, writer[:NODE_BYTES]
+        starts = range(0, len(backups), WRITER_BYTES)
+        at = WRITER_BYTES * bisect_left(starts, node, key=lambda x: backups[x : x + NODE_BYTES])
+        bound = backups[at : at + WRITER_BYTES]
+        return writer <= bound if bound.startswith(node) else not is_mark(writer)
 
 
 class Fate(IntEnum):

@@ -16,11 +16,14 @@ static bool has_passed(uint64_t time_ms, long long limit_ms) {
     return limit_ms >= 0 && time_ms <= (uint64_t)limit_ms;
 }
 
+static int compare_nodes(const void *one, const void *other) {
+    return memcmp(one, other, NODE_ID_SIZE);
+}
+
 static bool may_be_backed_up(const uint8_t *writer, const Due *due) {
-    for (Py_ssize_t at = 0; at + WRITER_ID_SIZE <= due->backups_size; at += WRITER_ID_SIZE)
-        if (memcmp(writer, due->backups + at, NODE_ID_SIZE) == 0)
-            return memcmp(writer, due->backups + at, WRITER_ID_SIZE) <= 0;
-    return true;
+    size_t count = (size_t)due->backups_size / WRITER_ID_SIZE;
+    const uint8_t *bound = bsearch(writer, due->backups, count, WRITER_ID_SIZE, compare_nodes);
+    return bound == NULL || memcmp(writer, bound, WRITER_ID_SIZE) <= 0;
 }
 
 static Fate fate_of(const Block *block, const Due *due) {
