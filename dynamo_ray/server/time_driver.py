@@ -26,6 +26,7 @@ class TimeDriver:
 
     def __init__(self, me: bytes, times: Times, peers: Mapping[bytes, Peer]) -> None:
         self.machine = ClusterTime(me, times.purge_s)
+        self.machine.update(runtime.monotonic(), _own_offset())
         self.on_report: Callable[[bytes, dict[str, Any]], None] = lambda node, report: None
         """Called with each node's answer, which may hold more than its clock."""
         self.on_update: Callable[[], None] = lambda: None

@@ -152,7 +152,7 @@ class ClusterTime:
 
     def has_jumped(self, own: float) -> bool:
         """Return whether this member's system clock was set since the last `update`."""
-        return bool(self._updated_s) and abs(own - self._own) > TOLERANCE_S
+        return abs(own - self._own) > TOLERANCE_S
 
     def on_jump(self) -> None:
         """Discard the readings, because it may be the monotonic clock that has jumped."""
@@ -189,8 +189,8 @@ class ClusterTime:
             settled = own if self.settled is None else self.settled
             self._settled_at[self._me] = Reading(settled, settled)
         if self._has_majority:
-            self._least = -inf
             self._follow_majority(now_s)
+            self._least = -inf
         self.offset = self._least if self._least > own + TOLERANCE_S else None
         if self._current is not None:
             self._settle(now_s, self._current)
@@ -211,7 +211,7 @@ class ClusterTime:
             others = self._bounds(self._settled_at)
             # If the clocks are split, a later settled time shows that this machine stood still.
             nodes = self._readings.keys() - self._unsettled
-            latest = max((self._settled_at[node].low for node in nodes), default=-inf)
+            latest = max([self._least, *(self._settled_at[node].low for node in nodes)])
             is_behind = latest > max(self._current, self.settled) + TOLERANCE_S
             self._current = clocks.nearest(latest if is_behind else self._current)
             if others.low > self.settled + TOLERANCE_S and len(nodes) == len(self._readings):

@@ -162,6 +162,15 @@ def test_later_time_that_one_member_tells_counts_only_until_most_clocks_are_read
     assert errors_after(time, 0, 0, 0) == (0, 0)
 
 
+def test_node_that_starts_beside_a_frozen_one_keeps_the_time_that_a_coordinator_tells():
+    time = member()
+    time.on_reading(1, at(-25), at(-25))
+    time.update(0, TRUE)
+    time.on_told(TRUE)
+    time.on_reading(1, at(-25), at(-25))
+    assert errors_after(time, 0) == (0, -25)
+
+
 def test_time_is_known_once_it_is_compared_or_after_five_seconds_of_serving():
     time = member()
     time.on_serving(100, can_compare=True)
