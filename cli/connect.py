@@ -59,7 +59,7 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
 
     client, token = await open_with_token(connect_args(target), members_only)
     try:
-        yield ClusterAccess(client, credentials_of(token))
+        yield ClusterAccess(client, client.session.restricted(credentials_of(token)))
     finally:
         await client.close(0.2)
 

@@ -87,10 +87,14 @@ def _start(
 ) -> None:
     from dynamo_ray.cluster import preparing
     from dynamo_ray.cluster.add_ons import PORTS
+    from dynamo_ray.cluster.finding import originals
 
     old, arguments = load_profile(name), flags.arguments()
     running, site = _find_running(old, site) if old else (None, site)
     if running:
+        if site.data_dir and running.data_dir:
+            used = [Path(running.data_dir)]
+            originals.check_is_running_one(site.data_dir, running.cluster_id, used)
         if _adjust_running(name, running, arguments, site, exist_ok, change):
             _report_started(name, as_json)
         return None
@@ -112,6 +116,8 @@ def _start(
         preparing.check_encryption(folder, arguments, site.host or "127.0.0.1")
         for add_on in PORTS:
             add_on.check_free(arguments, site.host or "127.0.0.1")
+        with render.print_logs("dynamo_ray.start"):  # now, while the profile is still the old one
+            originals.keep_apart(folder.absolute(), dry_run=change.dry_run)
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
         if as_json:
@@ -295,7 +301,9 @@ def _start_with_ray(
     ray = {**instance, "started_here": True}
     try:
         # Record the Ray instance first, so that `stop` can find it if this command is killed.
-        note_start(Profile(name, "", [], "", str(folder.absolute()), instance["address"], ray))
+        data_dir = str(folder.absolute())
+        cluster_id = old.cluster_id if old and old.data_dir == data_dir else ""
+        note_start(Profile(name, cluster_id, [], "", data_dir, instance["address"], ray))
         running.use(instance)
         with _spinner("starting the cluster"):
             begin(instance["address"])

@@ -245,6 +245,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
             with contextlib.suppress(ray.exceptions.RayError):
                 data = ray.get(call)
                 config, view = config_from(data["charter"]), view_from(data["view"])
+                config = replace(config, deployment_id=data.get("deployment_id", b""))
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
                 spread_dir, ports = data.get("spread_dir", ""), data.get("ports", "")
                 return ClusterInfo(

@@ -17,6 +17,7 @@ import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ import ray
 from ray.util.annotations import RayDeprecationWarning
 
 from dynamo_ray.actors import disk_names, fleet, member_logs, rate_limits
-from dynamo_ray.actors.access import current_secrets
+from dynamo_ray.actors.access import current_secrets, deployment
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
@@ -56,6 +57,7 @@ from dynamo_ray.wire.tls import encryption
 
 Founding = dict[str, Any]
 ANSWER_S = 5.0
+GOSSIP_S = 2.0  # the pause before each lookup of a record that gossip has not brought
 VIEWS = 16  # how many members of a role a restarted member asks; gossip supplies the rest
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
@@ -144,6 +146,7 @@ class MemberActor:
 
     _role = CLIENT
     _began_stale = False  # it restarted with no view but the one from its creation
+    _asking_ray: asyncio.Task[None] | None = None
 
     def __init__(self, founding: Founding, name: str) -> None:
         lower_oom_score()
@@ -176,6 +179,8 @@ class MemberActor:
             if _actor_id():
                 changed = await asyncio.to_thread(current_secrets.read, self.config.cluster_id)
                 self.secrets = changed or self.secrets
+                own = await asyncio.to_thread(deployment.id_of, self.config)
+                self.config = replace(self.config, deployment_id=own)
             server = await self._open()
         except Exception as error:
             self._run.note(f"{type(error).__name__}: {error}")
@@ -186,7 +191,19 @@ class MemberActor:
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
             apply = partial(in_loop, self._set_secrets, server)
             _in_background(current_secrets.follow, self.config.cluster_id, apply, self._stopping)
+            server.on_unknown_process = partial(self._ask_ray_soon, server)
         return server
+
+    def _ask_ray_soon(self, server: Member) -> None:
+        """Get the members' records through Ray, since gossip may have no way to bring them."""
+
+        async def ask() -> None:
+            await asyncio.sleep(GOSSIP_S)
+            known = await asyncio.to_thread(current_view, self.config.name)
+            server.learn(known or View())
+
+        if self._asking_ray is None or self._asking_ray.done():
+            self._asking_ray = server.spawn(ask())
 
     def _set_secrets(self, server: Member, secrets: list[bytes]) -> None:
         server.set_secrets(secrets)
@@ -220,6 +237,7 @@ class MemberActor:
         rows = self.hosted.view_rows(ANSWER_S)
         is_current = bool(rows) and not self._began_stale
         current = {"secrets": self.secrets, "view": rows or self.founding["view"]}
+        current["deployment_id"] = self.config.deployment_id
         return {**self.founding, **current, "is_current": is_current}
 
     def learn(self, rows: list[Any]) -> None:

@@ -86,8 +86,9 @@ class ClusterInternals(NamedTuple):
 
 def peer_connections(cluster: ClusterInternals) -> NodeConnections:
     """Return a pool of connections to the cluster's nodes, using member credentials."""
-    credentials = peer_credentials(cluster.secrets[0], cluster.config.cluster_id)
-    return NodeConnections(placed(cluster.config, cluster.view), credentials, again_s=0)
+    config = cluster.config
+    credentials = peer_credentials(cluster.secrets[0], config.cluster_id, config.deployment_id)
+    return NodeConnections(placed(config, cluster.view), credentials, again_s=0)
 
 
 async def restore(
@@ -159,6 +160,7 @@ async def _as_client(
 ) -> AsyncIterator[tuple[Session, Reader]]:
     members = [*serving(cluster.view), *cluster.view.nodes().values()]
     credentials = client_credentials(client_token(cluster.secrets[0]))
+    credentials = replace(credentials, deployment_id=cluster.config.deployment_id)
     with closing(Session([(one.host, one.port) for one in members], credentials)) as session:
         await session.open(REQUEST_S, members_only=not backup.exact_files)
         async with open_reader(session, credentials) as reader:

@@ -37,7 +37,8 @@ def status_and_token(arguments: ConnectArguments, members_only: bool = False) ->
     async def query() -> tuple[Status, str]:
         client, token = await open_with_token(arguments, members_only)
         try:
-            return await query_status(client.session, credentials_of(token)), token
+            credentials = client.session.restricted(credentials_of(token))
+            return await query_status(client.session, credentials), token
         finally:
             await client.close(0)
 

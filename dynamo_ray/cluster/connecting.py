@@ -249,7 +249,7 @@ async def admin_session(
     """Connect to a cluster, yield (session, credentials) for admin requests, then disconnect."""
     client, token = await open_with_token(arguments, members_only)
     try:
-        yield client.session, credentials_of(token)
+        yield client.session, client.session.restricted(credentials_of(token))
     finally:
         await client.close(0)
 

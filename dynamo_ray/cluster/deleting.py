@@ -25,6 +25,7 @@ from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
+from dynamo_ray.core.membership.cluster_config import data_id
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import (
@@ -161,7 +162,7 @@ def _save_progress(stopped: StoredCluster, left: dict[str, list[str] | None]) ->
 
 def own_views(folder: Path, cluster_id: bytes) -> list[Any]:
     """Return the serialised membership view of each of this cluster's nodes in `folder`."""
-    own = (node for node in node_folders(folder) if cluster_of(node) == cluster_id)
+    own = (node for node in node_folders(folder) if cluster_of(node) == data_id(cluster_id))
     return [(read_view(node) or View()).to_rows() for node in own]
 
 
@@ -179,7 +180,8 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
     nodes = [
         node
         for node in node_folders(folder)
-        if (found := cluster_of(node)) == cluster_id or (found is None and node.name in names)
+        if (found := cluster_of(node)) == data_id(cluster_id)
+        or (found is None and node.name in names)
     ]
     with _locked(nodes):
         for node in nodes:

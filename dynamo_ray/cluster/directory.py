@@ -26,6 +26,7 @@ from dynamo_ray.core.membership.cluster_config import (
     ClusterConfig,
     ClusterConfigError,
     config_from,
+    data_id,
 )
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Member
@@ -67,6 +68,7 @@ class StoredCluster:
     kept_machines: int = 0
     max_machines: int = 0
     avoid_spot: bool = False
+    started_in: str = ""  # the real path of the directory at its last start, or "" if unknown
 
     @property
     def following(self) -> Following:
@@ -95,7 +97,7 @@ class StoredCluster:
 def views_in(folder: Path, cluster_id: bytes = b"") -> list[Any]:
     """Return the merged view of the nodes in `folder`, without those of another cluster."""
     nodes = [path.parent for path in sorted(folder.glob(f"*/{VIEW}"))]
-    own = (one for one in nodes if not cluster_id or cluster_of(one) in (None, cluster_id))
+    own = (one for one in nodes if not cluster_id or cluster_of(one) in (None, data_id(cluster_id)))
     return reduce(merge_views, (read_view(one) or View() for one in own), View()).to_rows()
 
 
@@ -106,7 +108,7 @@ def remaining_founders(folder: Path, config: ClusterConfig) -> list[Member]:
 
 
 def cluster_of(node: Path) -> bytes | None:
-    """Return the id of a node directory's cluster, or None if its identity cannot be read."""
+    """Return the `data_id` of a node directory's cluster, or None if it cannot be read."""
     with suppress(StorageError), closing(RealDisk(node, create=False)) as disk:
         if identity := identities.load(disk):
             return identity.cluster_id
@@ -123,7 +125,7 @@ def save_defaults(started: StoredCluster) -> None:
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", "ports"
-    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS)}
+    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS, "started_in")}
 
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
@@ -332,7 +334,8 @@ def delete_record(folder: Path) -> None:
 
 
 def are_kept(nodes: Sequence[Path], cluster_id: bytes = b"") -> bool:
-    if cluster_id and any(cluster_of(n) != cluster_id for n in nodes if (n / IDENTITY).exists()):
+    own = data_id(cluster_id)
+    if cluster_id and any(cluster_of(n) != own for n in nodes if (n / IDENTITY).exists()):
         return True
     return _are_in_use(nodes) or any(map(has_records, nodes))
 
@@ -457,6 +460,7 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
             deleting,
             ports,
         )
+        stored = replace(stored, started_in=str(content.get("started_in", "")))
         kept, most, avoid_spot = (int(content.get(key, 0)) for key in SIZE_KEYS)
         return replace(stored, kept_machines=kept, max_machines=most, avoid_spot=bool(avoid_spot))
     except DataDirectoryError:

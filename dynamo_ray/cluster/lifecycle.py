@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -17,7 +18,7 @@ from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.finding import on_disks
+from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.running import clear_abandoned, only_cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
@@ -167,7 +168,7 @@ def _start(
             if exist_ok:
                 address_lookup.follow_head(name)
                 ray_selection.attach_to_ray_of(name, None, ray_options)
-            return _running(name, arguments, exist_ok)
+            return _running(name, arguments, exist_ok, folder)
         preparing.check_writable(folder)
         for add_on in PORTS:
             add_on.check_free(arguments, host or LOOPBACK)
@@ -177,7 +178,7 @@ def _start(
     from dynamo_ray.cluster import launch  # loads Ray
 
     if actors.fleet.member_names(name, actors.fleet.NODE):
-        return _running(name, arguments, exist_ok)
+        return _running(name, arguments, exist_ok, folder)
     if host in WILDCARD_HOSTS:
         _log.warning(
             "members will advertise the address %s, which other machines cannot connect to; if"
@@ -198,7 +199,12 @@ def _start(
             add_on.check_free(arguments, host or LOOPBACK, attaching.ray_address())
     preparing.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     launch.name_disks(name, arguments, folder)
-    stored = preparing.create_or_read(folder, name, arguments)
+    names = [machine.name for machine in machines] or [""]
+    leaves_ports = originals.keep_apart(folder.absolute(), names, actors.placement.do_on)
+    leaves_ports = leaves_ports and not machines
+    stored = originals.started_here(preparing.create_or_read(folder, name, arguments))
+    if leaves_ports and not arguments.redis_port:
+        stored = originals.without_redis_port(stored)
     machines = [one for one in machines if one.name in stored.machines or not one.is_new]
     for add_on in PORTS:
         stored = add_on.to_start_with(stored, arguments)
@@ -215,11 +221,12 @@ def _start(
     )
     files.note_start(profile)
     try:
-        cluster = launch.start_members(stored, host or "", coordinators, machines)
+        with originals.leaving_ports(stored) if leaves_ports else nullcontext():
+            cluster = launch.start_members(stored, host or "", coordinators, machines)
     except ClusterExistsError:  # another process started the cluster first
         if not exist_ok:
             raise
-        cluster = _running(name, arguments, exist_ok)
+        cluster = _running(name, arguments, exist_ok, folder)
     except BaseException:
         uninterrupted(launch.undo, stored)
         raise
@@ -228,7 +235,7 @@ def _start(
     return cluster
 
 
-def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
+def _running(name: str, arguments: StartArguments, exist_ok: bool, folder: Path) -> Cluster:
     """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
     if not exist_ok:
         aim = "set its Redis port" if arguments.redis_port else "attach to it"
@@ -236,6 +243,9 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
     cluster = attach(name)
+    if not locks.is_held(folder) and directory.read_stored(folder):
+        used = actors.fleet.data_dirs(actors.fleet.survey(name)[1])
+        originals.check_is_running_one(folder, cluster.config.cluster_id.hex(), used)
     check_running(cluster, arguments)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import read_stored, remaining_founders
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
@@ -294,7 +294,7 @@ def _opening(disk: RealDisk, place: NodeDir) -> OpenOptions:
         return opening
     return replace(
         opening,
-        cluster_id=config.cluster_id,
+        cluster_id=data_id(config.cluster_id),
         node_id=member.node,
         partitions=config.settings.partitions,
     )

@@ -25,7 +25,7 @@ from dynamo_ray.cluster.directory import (
     write_stored,
 )
 from dynamo_ray.cluster.start_arguments import OFF, StartArguments, secret_with_redis
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
@@ -67,11 +67,10 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
         arguments.config(name)
         return None
     config = arguments.applied_to(stored.config)
+    owner, partitions = data_id(config.cluster_id), config.settings.partitions
     for member in remaining_founders(folder, config):
         try:
-            check_ownership(
-                folder / member.name, config.cluster_id, member.node, config.settings.partitions
-            )
+            check_ownership(folder / member.name, owner, member.node, partitions)
         except (StorageError, OSError) as error:
             raise DataDirectoryError(str(error)) from error
     return config

@@ -98,7 +98,7 @@ class Poller:
         self._backoff.reset()
         self._close()
         self._session, self._unanswered = session, 0
-        self._collector = Collector(session, client_credentials(token.strip()))
+        self._collector = Collector(session, session.restricted(client_credentials(token.strip())))
         self._on_open(token)
 
     def _close(self) -> None:

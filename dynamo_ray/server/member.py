@@ -12,6 +12,7 @@ import json
 import logging
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -56,9 +57,17 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
-from dynamo_ray.wire.keys import PEER, READER, key_id, keys_by_id, peer_credentials, rotation_ids
+from dynamo_ray.wire.keys import (
+    PEER,
+    READER,
+    Credentials,
+    key_id,
+    keys_by_id,
+    peer_credentials,
+    rotation_ids,
+)
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
-from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.tick_alignment import TickSchedule, phase_of
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT, remember
@@ -104,6 +113,9 @@ class Member:
         self.started_at = runtime.wall_s()
         self._process_metrics = ProcessMetrics()
         self._secrets = secrets
+        self._deployment_id = config.deployment_id
+        self.on_unknown_process: Callable[[], object] = ignore
+        """Called when a node of an earlier release is refused because the view lacks its record."""
         encrypt = os.environ.get(ENVIRONMENT, "")
         if encrypt:  # then all members use TLS: skip the first attempt in plaintext
             remember(peer_credentials(secrets[0]), EncryptionInfo(encrypt))
@@ -149,7 +161,7 @@ class Member:
         """Use the first of `secrets`, accept all, and close the connections of any other secret."""
         self._secrets = secrets
         self._view_replies = ViewReplies(self.config, rotation_ids(secrets))
-        credentials = peer_credentials(secrets[0], self.config.cluster_id)
+        credentials = self._credentials()
         if self._options.encrypt:
             remember(credentials, EncryptionInfo(self._options.encrypt))
         for peer in self.peers.values():
@@ -158,6 +170,24 @@ class Member:
             self.listener.set_keys(secrets)
         for connection in self._connections_without(secrets):
             connection.abort("the cluster's secret has changed")
+
+    def _credentials(self) -> Credentials:
+        own = peer_credentials(self._secrets[0], self.config.cluster_id, self.config.deployment_id)
+        return replace(own, accepts=self._accepts)
+
+    def _accepts(self, node: Identity) -> bool:
+        """Return whether a node is this cluster's, and not one of a copy of its data directory."""
+        if node.deployment_id:
+            # A coordinator in a client stays with the first that it meets, until it is replaced.
+            self._deployment_id = self._deployment_id or node.deployment_id
+            return node.deployment_id == self._deployment_id
+        # An earlier release cannot say where it runs. But only this cluster's processes are ever
+        # added to the view, and `start` has checked that the remembered ones have ended.
+        known = self.view.records.get((NODE_ROLE, node.server_id))
+        if not self.config.deployment_id or (known and node.incarnation <= known.incarnation):
+            return True
+        self.on_unknown_process()
+        return False
 
     def old_secret_users(self) -> list[str]:
         """Return the other side's host for each connection that depends on an old secret."""
@@ -258,6 +288,7 @@ class Member:
         }
 
     async def open(self, host: str, port: int, identity: Identity) -> tuple[str, int]:
+        identity = replace(identity, deployment_id=self.config.deployment_id)
         config = ListenerConfig(identity, self._secrets, self.on_open)
         self.listener = await serve(host, port, self._on_call, config=config, options=self._options)
         return host, self.listener.port
@@ -430,7 +461,7 @@ class Member:
         )
         return Peer(
             (record.host, record.port),
-            peer_credentials(self._secrets[0], self.config.cluster_id),
+            self._credentials(),
             rng=self._rng,
             hooks=hooks,
             options=self._options,

@@ -2,10 +2,11 @@
 
 It consists of four messages. The server may send REFUSAL (code, message) instead of either reply.
 
-    client: HELLO      protocol versions, role, key id, nonce, cluster id, feature flags
+    client: HELLO      protocol versions, role, key id, nonce, cluster id, feature flags, deployment
     server: CHALLENGE  chosen protocol version, nonce
     client: PROOF      MAC, monotonic time, frame size limit
-    server: WELCOME    MAC, cluster id, server id, incarnation, monotonic time, frame size limit
+    server: WELCOME    MAC, cluster id, server id, incarnation, monotonic time, frame size limit,
+                       deployment
 
 Each MAC is an HMAC-SHA256 over a label for the sending side and all fields sent so far, so a proof
 cannot be replayed, reflected or altered. The proofs also cover the TLS channel, so they cannot be
@@ -48,6 +49,7 @@ class Identity:
     cluster_id: bytes
     server_id: bytes
     incarnation: bytes
+    deployment_id: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -126,7 +128,7 @@ class ConnectingHandshake:
         identifier = key_id(credentials.key)
         self.hello: Message = [
             0, HELLO, *versions, credentials.role, identifier, nonce, credentials.cluster_id,
-            1, 1, 1,
+            1, 1, 1, *_optional(credentials.deployment_id),
         ]  # fmt: skip
         self._challenge: Message | None = None
         self._proof: Message = []
@@ -187,7 +189,9 @@ class ConnectingHandshake:
             raise _impostor("the other side could not prove that it holds the cluster's secret")
         if self._credentials.cluster_id not in (None, cluster_id):
             raise _other_cluster()
-        identity = Identity(cluster_id, server_id, incarnation)
+        identity = Identity(cluster_id, server_id, incarnation, _deployment_at(message, 8))
+        if self._credentials.accepts and not self._credentials.accepts(identity):
+            raise _other_deployment()
         max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
         return Welcome(
             identity, remote_ms, self._challenge[2], max_frame_bytes, Login(key, self._proof[2])
@@ -263,6 +267,8 @@ class AcceptingHandshake:
         if role not in self.secured.admits:
             reason = "members of this cluster need a certificate, but none was presented"
             raise RefusedError(RefusalCode.CERTIFICATE, reason)
+        if len({_deployment_at(hello, 11), self._identity.deployment_id} - {b""}) > 1:
+            raise _other_deployment()
         self._hello = hello
         self._challenge = [0, CHALLENGE, version, self._nonce]
         return self._challenge
@@ -300,6 +306,7 @@ class AcceptingHandshake:
         )
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]
+        fields += _optional(ids.deployment_id)
         mac = _mac(self._key, b"accepting", self._hello, self._challenge, proof, fields)
         return [0, WELCOME, mac, *fields]
 
@@ -325,6 +332,15 @@ def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
     if len(fields) < len(types) or not all(map(isinstance, fields, types)):
         raise _malformed("a handshake message has too few fields, or a field of the wrong type")
     return fields
+
+
+def _optional(last_field: bytes) -> list[bytes]:
+    return [last_field] if last_field else []
+
+
+def _deployment_at(message: Message, index: int) -> bytes:
+    """Return the deployment id in a message, or b"" if its sender has none."""
+    return next((one for one in message[index : index + 1] if isinstance(one, bytes)), b"")
 
 
 def _check_flat(message: Message) -> None:
@@ -353,6 +369,13 @@ def _unknown_key() -> RefusedError:
         RefusalCode.WRONG_TOKEN,
         "the token or secret belongs to another cluster or is no longer valid; use this"
         " cluster's current one",
+    )
+
+
+def _other_deployment() -> RefusedError:
+    return RefusedError(
+        RefusalCode.OTHER_CLUSTER,
+        "the server runs from another copy of the cluster's data directory; check the address",
     )
 
 

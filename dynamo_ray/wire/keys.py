@@ -14,7 +14,7 @@ import base64
 import binascii
 import hashlib
 import hmac
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from dynamo_ray.wire.errors import TokenError
@@ -31,15 +31,23 @@ _TOKEN_CHECK_BYTES = 4  # distinguishes a mistyped token from another cluster's 
 
 @dataclass(frozen=True)
 class Credentials:
-    """The role and key to connect with, and the expected cluster id (None accepts any cluster)."""
+    """The role and key to connect with, and the expected cluster id (None accepts any cluster).
+
+    A member with another deployment id refuses `deployment_id`, unless one of them is empty.
+    `accepts` gets the Identity of a member that has proved the key, and decides whether to use it.
+    """
 
     role: str
     key: bytes = field(repr=False)
     cluster_id: bytes | None = None
+    deployment_id: bytes = b""
+    accepts: Callable[..., bool] | None = field(default=None, repr=False, compare=False)
 
 
-def peer_credentials(secret: bytes, cluster_id: bytes | None = None) -> Credentials:
-    return Credentials(PEER, peer_key(secret), cluster_id)
+def peer_credentials(
+    secret: bytes, cluster_id: bytes | None = None, deployment_id: bytes = b""
+) -> Credentials:
+    return Credentials(PEER, peer_key(secret), cluster_id, deployment_id)
 
 
 def client_credentials(token: str, cluster_id: bytes | None = None) -> Credentials:

@@ -14,6 +14,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Coroutine, Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -86,10 +87,15 @@ class Loopback:
             for i in range(nodes)
         )
         self.config = ClusterConfig(os.urandom(16), "loopback", settings or Settings(), members)
+        self.deployment_id = os.urandom(8)  # each Loopback stands for a Ray cluster of its own
         self.nodes: dict[str, NodeServer] = {}
         self.coordinators: dict[str, CoordinatorServer] = {}
         self._pool = [f"c{i + 1}" for i in range(coordinators)]
         self._clients: list[AsyncClient] = []
+
+    @property
+    def deployed(self) -> ClusterConfig:
+        return replace(self.config, deployment_id=self.deployment_id)
 
     @property
     def token(self) -> str:
@@ -138,13 +144,13 @@ class Loopback:
         member = self.config.member(name)
         folder = str(self.folder / name)
         server = await open_node(
-            self.config, self.secrets, member, folder, HOST, self.view(), first_start
+            self.deployed, self.secrets, member, folder, HOST, self.view(), first_start
         )
         self.nodes[name] = server
         return server
 
     async def start_coordinator(self, name: str) -> CoordinatorServer:
-        server = await open_coordinator(self.config, self.secrets, name, HOST, self.view())
+        server = await open_coordinator(self.deployed, self.secrets, name, HOST, self.view())
         self.coordinators[name] = server
         return server
 

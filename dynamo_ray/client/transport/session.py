@@ -8,6 +8,7 @@ import json
 import logging
 import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,6 +26,7 @@ from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process import forks, runtime
 from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.deployments import ClientsDeployment
 from dynamo_ray.wire.errors import RefusalCode
 from dynamo_ray.wire.keys import Credentials, key_id
 from dynamo_ray.wire.options import Options, ignore
@@ -85,6 +87,7 @@ class Session:
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
         self._seeds = list(seeds)
         self._credentials = self._first_credentials = credentials
+        self._deployment = ClientsDeployment(self._connections)
         self.renew: Renew | None = None  # None if the user supplied the token
         self._renewing: asyncio.Task[None] | None = None
         self._wanted_id = b""  # of the token to use while the secret changes
@@ -133,6 +136,10 @@ class Session:
         """The id of the client token that replaces this session's, or b"" if there is none."""
         is_old = self._credentials and self._wanted_id != key_id(self._credentials.key)
         return self._wanted_id if is_old and self._is_remote else b""
+
+    def restricted(self, credentials: Credentials) -> Credentials:
+        """Return `credentials` for this session's cluster only, not for a running copy of it."""
+        return replace(credentials, accepts=self._deployment.accepts)
 
     def adopt(self, other: Session) -> None:
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
@@ -291,6 +298,9 @@ class Session:
         channels = *self.channels.values(), *self._seed_peers.peers, self._second_peer
         return [one for one in channels if isinstance(one, Peer)]
 
+    def _connections(self) -> list[Connection]:
+        return [peer.connection for peer in self._peers() if peer.connection]
+
     def _check_token(self) -> None:
         """Look for a new token if the members announce one, or refuse the present one."""
         codes = (getattr(peer.problem, "code", None) for peer in self._peers())
@@ -308,7 +318,7 @@ class Session:
             if credentials := await renew(wanted_id):
                 self._credentials = credentials
                 for peer in self._peers():
-                    peer.credentials = credentials
+                    peer.credentials = self.restricted(credentials)
         except Exception as error:
             _log.debug("failed to look up the cluster's new token: %s", error)
         await asyncio.sleep(FIND_S)
@@ -413,15 +423,15 @@ class Session:
         assert self._credentials is not None
         on_heard = partial(self.channels.on_heard, name)
         hooks = Hooks(partial(self._on_up, name), self._on_down, on_heard)
-        return Peer(
-            address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self.options
-        )
+        credentials = self.restricted(self._credentials)
+        return Peer(address, credentials, rng=runtime.rng(), hooks=hooks, options=self.options)
 
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
         self.channels.on_connected(name, connection.own_host)
 
     def _on_down(self, reason: str) -> None:
+        self._deployment.on_down()
         if reason != CLOSED_HERE:
             self._lost.set()
         self.on_lost()

@@ -14,6 +14,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import Saved, StoredCluster
+from dynamo_ray.core.membership.cluster_config import data_id
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.secret_shares import combine, secret_id
@@ -49,7 +50,7 @@ def report(folder: Path) -> DiskReport | None:
     if (copy := read_copy(folder)) is None:
         return None
     cluster_id, folders = bytes.fromhex(copy.content["cluster_id"]), directory.node_folders(folder)
-    nodes = [one.name for one in folders if directory.cluster_of(one) == cluster_id]
+    nodes = [one.name for one in folders if directory.cluster_of(one) == data_id(cluster_id)]
     view = directory.views_in(folder, cluster_id)
     return DiskReport(copy.decrypted(), nodes, view) if nodes else None
 

@@ -6,13 +6,15 @@ the settings can change. The initial ring is computed from the cluster config (D
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim
 from dynamo_ray.core.settings import Settings, settings_from
 
 FORMAT = 2  # format 2 added each member's machine
+# The id of a cluster that began as a copy of a data directory is its original's, with more bytes.
+ID_BYTES, COPY_BYTES = 16, 8
 
 
 class ClusterConfigError(ValueError):
@@ -25,7 +27,8 @@ class ClusterConfig:
 
     `nodes_per_machine` is the number of storage nodes that the operator requested for each machine,
     as text: a number, "cores" for one node per core, or "" if none was requested. `revision` counts
-    the changes of the settings.
+    the changes of the settings. `deployment_id` tells a running cluster from a running copy of its
+    files (wire/deployments.py), so `to_dict` leaves it out.
     """
 
     cluster_id: bytes
@@ -34,6 +37,7 @@ class ClusterConfig:
     members: tuple[Member, ...]
     nodes_per_machine: str = ""
     revision: int = 0
+    deployment_id: bytes = field(default=b"", compare=False, repr=False)
 
     def with_settings(self, settings: Settings) -> ClusterConfig:
         if settings == self.settings:
@@ -63,6 +67,15 @@ class ClusterConfig:
             **each,
             **({"revision": self.revision} if self.revision else {}),  # older releases ignore it
         }
+
+
+# The pickles of earlier releases lack the last fields, which then get their defaults.
+ClusterConfig.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
+
+
+def data_id(cluster_id: bytes) -> bytes:
+    """Return the id in the files of a cluster's nodes, which a copy shares with its original."""
+    return cluster_id[:ID_BYTES] if len(cluster_id) == ID_BYTES + COPY_BYTES else cluster_id
 
 
 def config_from(data: dict[str, Any]) -> ClusterConfig:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import Grant
@@ -230,7 +230,7 @@ def open_storage(
 
 def opening_of(config: ClusterConfig, member: Member, first_start: bool) -> OpenOptions:
     return OpenOptions(
-        config.cluster_id,
+        data_id(config.cluster_id),
         member.node,
         runtime.random_bytes(8),
         member.name,

@@ -75,6 +75,7 @@ def test_start_restores_the_file_with_changes_from_before_and_after_its_loss(dis
     stored = disks.started()
     assert stored.config.settings.limits.repair_bytes == 1 << 21
     assert stored.config.cluster_id == disks.first.config.cluster_id
+    stored = replace(stored, started_in="")  # it is saved once the members are up
     assert stored == replace(disks.first, config=stored.config, secrets=[NEW, *disks.first.secrets])
     assert stored == directory.read_stored(disks.folder)
 

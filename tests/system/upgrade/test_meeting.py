@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -94,7 +95,8 @@ async def joined(address: str, secret: bytes, folder: Path) -> NodeServer:
     member = await connect(host, int(port), peer_credentials(secret))
     _, (rows, config) = await member.request(VIEW, ())
     member.close()
-    place = config_from(json.loads(config)), [secret], Member(b"a new id", "n4"), str(folder)
+    deployed = replace(config_from(json.loads(config)), deployment_id=b"from Ray")
+    place = deployed, [secret], Member(b"a new id", "n4"), str(folder)
     node = await open_node(*place, HOST, view_from(rows), first_start=False)
     moves = rebalance_moves(node.placement)
     node.learn(node.placement.with_transfer_requests(moves.items(), bytes(8)))
