@@ -290,7 +290,7 @@ def _patient_in_real_time(request: pytest.FixtureRequest) -> Iterator[None]:
     usual = Lateness.usual_s
 
     def usual_s(self: Lateness[Any]) -> float:
-        is_real = runtime.monotonic is time.monotonic and asyncio._get_running_loop() is not None
+        is_real = runtime.wall_s is time.time and asyncio._get_running_loop() is not None
         return max(usual.fget(self), 0.2 * is_real)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -36,6 +36,7 @@ from dynamo_ray.errors import (
     UnavailableError,
 )
 from dynamo_ray.native import module
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import client_credentials, client_token
@@ -160,7 +161,7 @@ def test_single_blocking_operations_bypass_the_event_loop(setup):
     assert (put.keys, put.values, put.ttls_ms) == (["clé".encode()], [b"value"], [2000])
     assert (delete.values, delete.contexts) == ([None], [b"seen"])
     assert (delete.options, get.options) == (RequestOptions(3, True), RequestOptions(1, False))
-    assert one.expires_ms[-1] / 1000 - time.monotonic() == pytest.approx(2.0, abs=1.5)
+    assert one.expires_ms[-1] / 1000 - runtime.monotonic() == pytest.approx(2.0, abs=1.5)
 
 
 @pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")
