@@ -102,8 +102,21 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the tests that need Ray last, because the faster tests find most mistakes."""
-    items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
+    """Run the tests that need Ray last, because the faster tests find most mistakes.
+
+    The shared Ray and its cluster take processor time from their start to the end of the session,
+    so tests that do not use them come first.
+    """
+
+    def turn(item: pytest.Item) -> tuple[bool, bool, bool]:
+        used = getattr(item, "fixturenames", ())
+        return (
+            item.get_closest_marker("ray") is not None,
+            "ray_here" in used,
+            "real_cluster" in used,
+        )
+
+    items.sort(key=turn)
 
 
 def pytest_collection_finish() -> None:

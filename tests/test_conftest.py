@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -30,7 +31,9 @@ def run(
     patient = CONFTEST.read_text("utf-8").replace("GRACE_S = 10.0", f"GRACE_S = {grace_s}")
     (folder / "conftest.py").write_text(patient, "utf-8")
     (folder / "test_made_up.py").write_text(textwrap.dedent(source), "utf-8")
-    (folder / "pytest.ini").write_text("[pytest]\nmarkers = ray\n", "utf-8")
+    # As in pyproject.toml. These plugins would take most of the time.
+    settings = "[pytest]\nmarkers = ray\naddopts = -p no:langsmith_plugin -p no:anyio\n"
+    (folder / "pytest.ini").write_text(settings, "utf-8")
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *options, str(folder)]
     return subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=280, **how)
 
@@ -125,13 +128,17 @@ def test_ray_tests_are_ordered_last(tmp_path: Path) -> None:
         """
         import pytest
         @pytest.mark.ray
+        def test_c(real_cluster): ...
+        @pytest.mark.ray
+        def test_d(ray_here): ...
+        @pytest.mark.ray
         def test_a(): ...
         def test_b(): ...
         """,
         "--collect-only",
         "-q",
     )
-    assert done.stdout.index("test_b") < done.stdout.index("test_a")
+    assert re.findall(r"::test_(\w)", done.stdout) == ["b", "a", "d", "c"]
 
 
 def test_pytest_accepts_the_options_seeds_and_rewrite(tmp_path: Path) -> None:

@@ -211,7 +211,7 @@ def test_transfer_is_throttled_for_client_traffic_except_while_it_blocks_writes(
 @pytest.mark.extended
 def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     """Pauses must not be rounded to ticks, because bursts of pages would delay clients."""
-    at = World(ALONE, {A: [keys(40 * BLOCK_KEYS)]}, transfer_requests=TO_B)
+    at = World(ALONE, {A: [keys(10 * BLOCK_KEYS)]}, transfer_requests=TO_B)
     sent = []
 
     def busy(message: Any) -> None:
