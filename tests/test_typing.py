@@ -96,7 +96,7 @@ def pyright(files):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("checker", [mypy, pyright])
+@pytest.mark.parametrize("checker", [mypy, pytest.param(pyright, marks=pytest.mark.slow)])
 def test_type_checkers_accept_documented_examples_and_report_each_planted_mistake(
     checker, tmp_path, monkeypatch
 ):

@@ -82,7 +82,7 @@ def test_unknown_name_is_refused_with_the_list() -> None:
         main(["gosip"])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules:RuntimeWarning")
 @pytest.mark.parametrize(("command", "name"), OLD_COMMANDS.items())
 def test_old_and_new_command_give_the_same_benchmark_their_options(
@@ -112,13 +112,13 @@ def test_old_and_new_command_give_the_same_benchmark_their_options(
     assert parsed(module, *options) == (file, values)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["benchmarks.gossip", "benchmarks gossip"])
 def test_interpreter_runs_an_old_name(command: str) -> None:
     assert "--seeds" in output_of("-m", *command.split(), "--help")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_old_imports_for_adding_a_store_give_the_current_modules() -> None:
     program = """
 import inspect, benchmarks.floor

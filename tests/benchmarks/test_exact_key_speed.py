@@ -81,7 +81,7 @@ def test_etcd_is_skipped_if_it_is_not_installed(monkeypatch: pytest.MonkeyPatch)
         asyncio.run(exact_key_speed.Etcd().start())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
 def test_etcd_wrapper_stores_values_raises_on_invalid_puts_and_stops_its_processes() -> None:
     async def scenario() -> None:

@@ -152,6 +152,7 @@ def test_stopped_process_is_continued_after_an_error(victim: int, monkeypatch) -
 
 
 @pytest.mark.ray
+@pytest.mark.slow
 def test_failover_benchmark_completes_on_ray_with_a_hang_and_a_kill(
     ray_here: str, tmp_path: Path
 ) -> None:
@@ -163,6 +164,7 @@ def test_failover_benchmark_completes_on_ray_with_a_hang_and_a_kill(
 
 
 @pytest.mark.ray
+@pytest.mark.slow
 def test_benchmark_loses_no_linearizable_put_when_a_node_is_killed(
     ray_here: str, tmp_path: Path
 ) -> None:

@@ -17,7 +17,7 @@ from benchmarks.questions.throughput_by_machines.meters import CLIENT, ROLES, Pr
 from benchmarks.questions.throughput_by_machines.throughput import control, gains
 from benchmarks.questions.throughput_by_machines.trial import Trial
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PRICES = Prices(4e-6, 1e-6, 1e-6, dict.fromkeys(ROLES, 0.5e-6), dict.fromkeys(ROLES, 5e-9))
 SMALL = Trial(PRICES, (3, 6), clients=1, callers=8, operations=800, meter_type=Priced)
@@ -72,12 +72,10 @@ def test_command_plots_the_scaling_curve_and_prints_the_smallest_speedup(
     assert len(ElementTree.parse(svg).findall("{*}circle")) == 4
 
 
-@pytest.mark.slow
 def test_fitted_cpu_cost_per_call_is_nonzero_for_nodes_coordinators_and_clients() -> None:
     assert all(fit_prices(operations=500).call_s.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(SECTIONS.keys() - {"control", "curve"}))
 def test_each_part_of_the_benchmark_prints_a_results_table(
     name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -18,6 +18,7 @@ PROMISED = {
     "07_shop.py": "orders [1, 2, 3, 4] hold 12 items",
     "08_features.py": "5,000 of 5,000 rows came back unchanged",
 }
+IN_CI = ("01_quickstart.py", "03_conflicts.py")
 
 
 def test_expected_example_files_exist() -> None:
@@ -25,7 +26,9 @@ def test_expected_example_files_exist() -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("name", PROMISED)
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.slow) for one in PROMISED]
+)
 def test_example_runs_and_prints_expected_output(
     name: str, ray_here: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,6 +34,7 @@ def test_help_imports_no_slow_modules(dr_in_a_process: Command, arguments: list[
     assert done.code == 0 and done.err.endswith("loaded:\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, code",
     [

@@ -201,7 +201,10 @@ def check_closing(attempt: Callable[[], list[End]]) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    "place",
+    [pytest.param(one, marks=() if one == "threads" else pytest.mark.slow) for one in PLACES],
+)
 def test_each_blocking_call_ends_within_its_timeout(site: Site, place: str) -> None:
     client = site.clients[0]
     check(lambda names: PLACES[place]([partial(called, CALLS[name], client) for name in names]))

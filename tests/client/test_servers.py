@@ -43,7 +43,13 @@ def test_client_with_certificates_works_among_greenlets(tmp_path, monkeypatch):
             run_program(cluster, "plain_calls", library, "before import")
 
 
-@pytest.mark.parametrize("when", ["before import", "after import", "after connect"])
+@pytest.mark.parametrize(
+    "when",
+    [
+        "before import",
+        *(pytest.param(one, marks=pytest.mark.slow) for one in ("after import", "after connect")),
+    ],
+)
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_client_works_among_greenlets(run, library, when):
     run("greenlets", library, when)

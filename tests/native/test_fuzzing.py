@@ -42,8 +42,15 @@ from tests.native.test_fast_merges import PARTITIONS, random_state
 from tests.native.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(module() is None, reason="the C library is not built"),
+    # Each test runs one in `parts` of its rounds.
+    pytest.mark.parametrize(
+        "parts",
+        [
+            pytest.param(10, id="a tenth", marks=pytest.mark.extended),
+            pytest.param(1, id="in full", marks=pytest.mark.slow),
+        ],
+    ),
 ]
 EDGES = (0, 1, 0x7F, 0x80, 0x90, 0x9F, 0xC0, 0xC4, 0xC6, 0xCF, 0xDC, 0xDD, 0xFF)
 
@@ -59,24 +66,24 @@ def damaged(rng: random.Random, intact: bytes, most: int = 80) -> array[int]:
     return bad
 
 
-def test_node_fast_path_survives_a_million_damaged_requests() -> None:
+def test_node_fast_path_survives_damaged_requests(parts: int) -> None:
     rng, taken = random.Random(1), 0
     frames = list(history(0, Served(NODES[1]), Served(), 400))
     payloads = [frame[HEADER_BYTES:] for frame in frames if len(frame) < 2000]
-    for _ in range(1000):
+    for _ in range(1000 // parts):
         fast_path = Served(with_fast_path=True).fast_path
         fast_path.begin(RING, NOW_MS, WALL_MS)
         taken += sum(fast_path.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
         fast_path.end()
-    assert 10_000 < taken < 500_000
+    assert 10_000 < taken * parts < 500_000
 
 
-def test_node_survives_damaged_states_and_contexts() -> None:
+def test_node_survives_damaged_states_and_contexts(parts: int) -> None:
     """The damage is inside the states, which the rest of a request seldom gets as far as."""
     rng, node, taken = random.Random(4), Served(NODES[1], with_fast_path=True), Counter()
     states = [random_state(rng, State()) for _ in range(100)]
     states += [random_state(rng, decode(one)) for one in states]
-    for number in range(200_000):
+    for number in range(200_000 // parts):
         held, other = (states[rng.choice((0, 100)) + number % 100] for _ in range(2))
         held = damaged(rng, held, 300).tobytes() if rng.random() < 0.2 else held
         node.maps[PARTITIONS[0]][MERGED_KEYS[0]] = held
@@ -91,10 +98,10 @@ def test_node_survives_damaged_states_and_contexts() -> None:
         node.fast_path.end()
         taken[type(message)] += is_taken
         assert not is_taken or is_canonical(node.maps[PARTITIONS[0]][MERGED_KEYS[0]])
-    assert all(5000 < count < 95_000 for count in taken.values()), taken
+    assert all(5000 < count * parts < 95_000 for count in taken.values()), taken
 
 
-def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:  # noqa: F811
+def test_coordinator_survives_damaged_contexts_and_states(clock: Clock, parts: int) -> None:  # noqa: F811
     async def scenario() -> None:
         rng, taken, cluster = random.Random(5), Counter(), Cluster(clock, with_fast_path=True)
         fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
@@ -106,7 +113,7 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
             pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:]
             for one in (put, ClientGet([b"key"]))
         ]
-        for _ in range(20_000):
+        for _ in range(20_000 // parts):
             payload = damaged(rng, requests[0], 300)
             if compiled.submit_payload(lambda *_: handle, payload):
                 taken["put"] += 1
@@ -124,12 +131,12 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
             taken["delayed"] += len(compiled.stale_reads()[0])
             cluster.waiting.clear()
             cluster.said.clear()
-        assert all(500 < count < 59_000 for count in taken.values()), taken
+        assert all(500 < count * parts < 59_000 for count in taken.values()), taken
 
     asyncio.run(scenario())
 
 
-def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811
+def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock, parts: int) -> None:  # noqa: F811
     async def scenario() -> None:
         rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
         cluster = Cluster(clock, with_fast_path=True)
@@ -143,7 +150,7 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
         get = ClientExact([b"key"], [0], [None], [None], [0], [b""])
         request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
         handle, reading = SimpleNamespace(deadline=1e9), encode_read_reply(b"stamp", b"v", 1, 900)
-        for _ in range(20_000):
+        for _ in range(20_000 // parts):
             owner.exact.on_synced(owner.exact.registers._position)
             owner.fast_path.begin(RING, NOW_MS, WALL_MS)
             taken["node"] += owner.fast_path.take(damaged(rng, fetch[HEADER_BYTES:]))
@@ -159,19 +166,22 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
             compiled.fall_back()
             compiled.end()
             cluster.waiting.clear()
-        assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
+        assert all(10 < taken[one] * parts < 19_000 for one in ("node", "request", "reply")), taken
 
     asyncio.run(scenario())
 
 
-def test_coordinator_survives_damaged_linearizable_writes_and_replies(clock: Clock) -> None:  # noqa: F811
+def test_coordinator_survives_damaged_linearizable_writes_and_replies(
+    clock: Clock,  # noqa: F811
+    parts: int,
+) -> None:
     async def scenario() -> None:
         rng, taken, cluster = random.Random(6), Counter(), cluster_of(clock)
         fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
         fast_path.begin(clock.now, WALL_MS)
         compiled, writes = fast_path._compiled, [random_writes(rng) for _ in range(100)]
         requests = [pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:] for one in writes]
-        for request in requests * 200:
+        for request in requests * (200 // parts):
             payload = damaged(rng, request, 1000)
             if not compiled.submit_payload(lambda *_: handle, payload):
                 continue
@@ -186,12 +196,12 @@ def test_coordinator_survives_damaged_linearizable_writes_and_replies(clock: Clo
             compiled.fall_back()
             compiled.end()
             cluster.waiting.clear()
-        assert all(500 < taken[one] < 15_000 for one in ("request", "reply")), taken
+        assert all(500 < taken[one] * parts < 15_000 for one in ("request", "reply")), taken
 
     asyncio.run(scenario())
 
 
-def test_client_fast_path_survives_a_million_damaged_answers() -> None:
+def test_client_fast_path_survives_damaged_answers(parts: int) -> None:
     class Connection:
         def open_now(self) -> tuple[int, int]:
             return 99, 1000
@@ -219,21 +229,21 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
     get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
     exact = (b"key",), ExactDone([0], [7], [b"value"], [1500])
     write = (b"key", b"value", 1, None, 0, bytes(16), 0), exact[1]
-    for row, reply in (put, get, exact, write) * 250:
+    for row, reply in (put, get, exact, write) * (250 // parts):
         sender.detach()
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):
             if not sender.waiting:
                 assert sender.submit(row, (2.0, (0, False)), reply is exact[1]) is not None
             answered += sender.take(damaged(rng, payload, 30))
-    assert 10_000 < answered < 900_000
+    assert 10_000 < answered * parts < 900_000
 
 
 @pytest.mark.parametrize("most", [400, 2000])
-def test_log_replay_survives_damaged_records_with_valid_checksums(most: int) -> None:
+def test_log_replay_survives_damaged_records_with_valid_checksums(most: int, parts: int) -> None:
     """Records are corrupted before they are checksummed, so the parser sees the damage."""
     rng, read = random.Random(3), 0
-    for _ in range(100_000):
+    for _ in range(100_000 // parts):
         rows = rng.choice((1, 1, 2, 9))
         keys = [rng.randbytes(rng.randint(0, 9)) for _ in range(rows)]
         states = [b"\x01" + rng.randbytes(rng.choice((0, 12, 110))) for _ in range(rows)]
@@ -244,4 +254,4 @@ def test_log_replay_survives_damaged_records_with_valid_checksums(most: int) -> 
         replayed = module().replay(log, 0, 7, 3, 0, 0, 2**63, 10, maps, {}, older, None)
         read += replayed[0]
         assert len(maps[0].items() - {}.items()) == len(maps[0])
-    assert 10_000 < read < 90_000
+    assert 10_000 < read * parts < 90_000

@@ -102,7 +102,9 @@ def siblings(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return keys
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if ".md" in one else pytest.mark.slow) for one in EXAMPLES]
+)
 def test_introductory_examples_run_even_if_every_put_creates_a_sibling(
     name: str, siblings: list[Any]
 ) -> None:

@@ -158,7 +158,7 @@ def terminal(carts: Threaded) -> Iterator[Terminal]:
         os.close(opened.screen)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [b"q", signal.SIGINT, signal.SIGTERM])
 def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) -> None:
     terminal.until(b"All is well")
@@ -172,7 +172,7 @@ def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) 
     assert termios.tcgetattr(terminal.screen) == terminal.before
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
     terminal.until(b"All is well")
     terminal.process.send_signal(signal.SIGTSTP)
@@ -186,7 +186,7 @@ def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
     assert terminal.process.wait(60) == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_top_redraws_after_terminal_resize(terminal: Terminal) -> None:
     terminal.until(b"All is well")
     terminal.resize(130, 30)

@@ -64,7 +64,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("call", USES.values(), ids=USES)
-@pytest.mark.parametrize("handler", ["client.put('by a handler', b'x')", USES["close"]])
+@pytest.mark.parametrize(
+    "handler",
+    ["client.put('by a handler', b'x')", pytest.param(USES["close"], marks=pytest.mark.slow)],
+)
 def test_a_signal_handler_may_use_a_client_during_any_call(
     cluster: Threaded, call: str, handler: str
 ) -> None:

@@ -12,8 +12,7 @@ from tests.system.machines.running import wait
 from tests.system.pods.autoscaler import autoscaled, group
 from tests.system.pods.platform import START, WAIT_S, Platform
 
-pytestmark = [pytest.mark.ray, pytest.mark.timeout(1800)]
-slow = pytest.mark.slow
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(1800)]
 LABELS = [f"dynamo-ray/machine=m{i}" for i in (1, 2, 3)]
 JOB = """
 import ray, time
@@ -49,8 +48,8 @@ def addresses(pods):
     ("labels", "keys"),
     [
         pytest.param([""] * 3, 2000, id="spread"),
-        pytest.param([""] * 3, 1_000_000, id="million", marks=slow),
-        pytest.param(LABELS, 20_000, id="labels", marks=slow),
+        pytest.param([""] * 3, 1_000_000, id="million"),
+        pytest.param(LABELS, 20_000, id="labels"),
     ],
 )
 def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels, keys):
@@ -77,7 +76,6 @@ def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels,
     assert_unnoticed(result)
 
 
-@slow
 @pytest.mark.parametrize("labels", [[""] * 3, LABELS], ids=["spread", "labels"])
 def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     # Kubernetes gives the head's Service an address that moves to each new pod of the head.
@@ -124,7 +122,6 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     assert platform.status()["following"]["max_machines"] == (0 if labels[0] else 3)
 
 
-@slow
 def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
     fixed = group("m1", 1) | group("m2", 1) | group("m3", 1)
     with autoscaled(platform, fixed | group("spot", market="spot") | group("burst")) as pods:
@@ -144,7 +141,6 @@ def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
     assert_unnoticed(result)
 
 
-@slow
 def test_drain_that_is_too_short_is_finished_from_the_other_owners(platform):
     platform.new_head().start().joined()
     pods = [pod.joined() for pod in [platform.worker(drain_s=s) for s in (600, 1, 1)]]
@@ -167,7 +163,6 @@ def test_drain_that_is_too_short_is_finished_from_the_other_owners(platform):
     assert_unnoticed(result)
 
 
-@slow
 def test_two_machines_that_end_together_are_named_and_the_advised_commands_restore_service(
     platform,
 ):

@@ -50,6 +50,7 @@ def started(found: Installed, nodes: int = 4) -> Iterator[Installed]:
         found.dr("stop", "carts", "--yes")
 
 
+@pytest.mark.slow
 def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: Installed) -> None:
     """One node is upgraded and rolled back first, and then the whole cluster is upgraded."""
     with ExitStack() as stack:

@@ -18,7 +18,7 @@ from tests.support.load import Load
 from tests.support.loopback import run_for_real
 from tests.wire.tls.conftest import write
 
-pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def complete_status(cluster: dynamo_ray.Cluster) -> dynamo_ray.Status:
