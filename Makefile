@@ -22,13 +22,13 @@ only ?= not soak
 ray ?= 2.49.0
 python ?= python3.13
 
-.PHONY: help docs demo test test-all fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help docs demo test test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
 	@echo 'make test          run the linters and most tests, some on Ray'
 	@echo 'make test-all      run the remaining tests, except the slow ones'
-	@echo 'make fault-test    run only the drills and upgrades of make test-all'
+	@echo 'make fault-test    run only the drills and the upgrade of make test-all'
 	@echo 'make slow-test     run the slow tests whose markers match only="$(only)"'
 	@echo 'make check         run the linters and the quick tests of the core'
 	@echo 'make format        format the Python and C code'
@@ -49,16 +49,20 @@ demo:
 	@.venv/bin/dynamo-ray demo
 
 test: lint
-	@$(run) pytest $(spread) -m 'not (ray or extended or slow)'
+	@$(run) pytest $(spread) -m 'not (ray or extended or slow)' $(options)
 	@$(on_ray) $(first_on_ray)
 
-# Simulations use the idle time of both stages, at the lowest priority: no delay changes a result.
-test-all: setup
-	@mkdir -p build
-	@nice -n 19 $(run) pytest $(extended) --timeout 900 $(simulations) >build/simulations.log 2>&1 & \
-	$(run) pytest $(spread) $(extended) $(addprefix --ignore ,$(simulations)) && \
-	$(on_ray) $(addprefix --deselect ,$(first_on_ray)) || { kill -INT $$!; wait; exit 1; }; \
-	wait $$!; status=$$?; cat build/simulations.log; exit $$status
+test-all: test-extended test-simulations test-ray
+
+test-extended: setup
+	@$(run) pytest $(spread) $(extended) $(addprefix --ignore ,$(simulations)) $(options)
+
+# .ci/run gives these only idle time, so a test may stand still for minutes.
+test-simulations: setup
+	@$(run) pytest $(spread) $(extended) --timeout 1800 $(simulations) $(options)
+
+test-ray: setup
+	@$(on_ray) $(addprefix --deselect ,$(first_on_ray)) $(options)
 
 fault-test: setup
 	@$(on_ray) tests/system/chaos tests/system/upgrade/test_upgrading.py
