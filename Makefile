@@ -59,7 +59,7 @@ test-extended: setup
 
 # .ci/run gives these only idle time, so a test may stand still for minutes.
 test-simulations: setup
-	@$(run) pytest $(spread) $(extended) --timeout 1800 $(simulations) $(options)
+	@$(run) pytest $(spread) $(extended) --timeout 3000 $(simulations) $(options)
 
 test-ray: setup
 	@$(on_ray) $(addprefix --deselect ,$(first_on_ray)) $(options)
