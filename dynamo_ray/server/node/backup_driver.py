@@ -29,6 +29,10 @@ class BackupDriver:
         self._has_gap = earlier != self._storage.backed_up[0]
         if not earlier and not self._storage.store.doubted:  # a node of a new cluster
             self._record.last_ms = max(self._record.last_ms, NO_BACKUP)
+        is_empty = self._record.last_ms == UNKNOWN
+        # Whether an earlier disk of this node may have recorded a backup that no other node knows.
+        self._has_forgotten = is_empty or self._storage.verdict is not None
+        self._forgetful: dict[bytes, str] = {}  # the nodes that have said so, and in which run
         self._unaware: set[bytes] = set()  # the nodes that have no record either
         self._saving = asyncio.Lock()
         self._next_s = 0.0
@@ -37,12 +41,15 @@ class BackupDriver:
         member.time.machine.on_stored(backup_s - runtime.monotonic())
 
     def report(self) -> dict[str, Any]:
-        return {"backups": self._record.encode().hex()}
+        run = self._storage.store.identity.incarnation.hex() if self._has_forgotten else ""
+        return {"backups": self._record.encode().hex(), "forgot_backups": run}
 
     def on_report(self, node: bytes, report: dict[str, Any]) -> None:
         self._record.merge(bytes.fromhex(report.get("backups", "")))
         if self._record.last_ms == UNKNOWN:
             self._unaware.add(node)
+        if (run := report.get("forgot_backups")) and self._forgetful.get(node) != run:
+            self._forgetful[node], self._record.has_lost_a_part = run, True
 
     def on_tick(self, now_s: float, is_mixed: bool) -> None:
         """Update and save the record. `is_mixed` says that some node runs an earlier release."""
@@ -54,6 +61,8 @@ class BackupDriver:
             self._assume_backup()
             is_dated = self._member.time.machine.is_compared
             self._has_gap = is_mixed or not self._dots.begun or not is_dated
+        if self._record.has_lost_a_part:
+            self._record.widen(self._writers_so_far())
         if now_s >= self._next_s and not self._has_gap_on_disk():
             self._next_s = now_s + SAVE_EVERY_S
             if (
@@ -93,13 +102,16 @@ class BackupDriver:
 
     def _assume_backup(self) -> None:
         """Record a backup of everything that this node or an earlier process has written so far."""
+        self._record.add(self._writers_so_far(), self._member.time.wall_ms())
+
+    def _writers_so_far(self) -> list[bytes]:
         writers = []
         for node, one in self._member.view.nodes().items():
             is_old = published_level(one) < Level.EARLY_REMOVAL
             writers.append(writer_id(node, one.incarnation, LAST_KEY_EPOCH if is_old else 0))
         if prefix := self._dots.prefix:
             writers.append(writer_id(prefix[:NODE_BYTES], prefix[NODE_BYTES:], self._dots.last[0]))
-        self._record.add(writers, self._member.time.wall_ms())
+        return writers
 
 
 class BackupConnection:

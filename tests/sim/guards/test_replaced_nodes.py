@@ -21,6 +21,7 @@ from dynamo_ray.core.coordination import minting
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Operation
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
+from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.sim.faults.nemesis import inject
@@ -304,6 +305,43 @@ def coordinating_client_writes_back_no_items():
         assert not s.call(s.user, lambda client: client.shared_set(KEY).read())
 
 
+def backup_that_only_a_replaced_node_knew_of_keeps_its_tombstones(is_replaced=True):
+    with split(grace_s=1000.0, purge_s=1.0) as s:
+        first, lost, third = s.nodes
+        s.cut([third], [first, lost, s.near])
+        s.call(s.user, lambda client: client.put(KEY, b"deleted"))
+        s.cut([first], [lost, s.program])
+        credentials = client_credentials(client_token(s.cluster.secret))
+
+        async def back_up(client):
+            async with open_reader(client.session, credentials, is_backup=True) as reader:
+                return [key async for rows in reader.states(0) for key in rows.keys]
+
+        assert s.call(s.program, back_up) == [KEY]
+        if is_replaced:
+            inject(s.cluster, Fault("replace", lost.name))
+        else:
+            lost.stop()
+            lost.damage("wipe", "")
+            lost.start()
+        s.network.heal_all()
+        s.others = [first, third]
+        s.wait(3)
+        s.call(s.user, lambda client: client.put(b"later", b""))
+        s.call(s.user, lambda client: client.delete_many([KEY, b"later"]))
+        if not s.cluster.run(60, lambda: b"later" not in first.replica.maps[0]):
+            raise TimeoutError("a key that is in no backup did not leave")
+        assert s.holders()
+
+
+def backup_that_only_a_lost_disk_knew_of_keeps_its_tombstones():
+    backup_that_only_a_replaced_node_knew_of_keeps_its_tombstones(is_replaced=False)
+
+
+def record_is_not_widened(patch):
+    patch.setattr(BackedUp, "widen", lambda *_: None)
+
+
 def rerouting_everything(patch):
     patch.setattr(Operation, "_may_reroute", lambda *_: True)
 
@@ -354,6 +392,8 @@ MUTATIONS = (
     (hint_of_a_suspended_node_is_not_delivered, removal_is_ignored),
     (scan_takes_nothing_from_a_replaced_stand_in, scan_keeps_its_nodes),
     (scan_takes_nothing_from_a_replaced_stand_in, late_nodes_are_not_asked),
+    (backup_that_only_a_replaced_node_knew_of_keeps_its_tombstones, record_is_not_widened),
+    (backup_that_only_a_lost_disk_knew_of_keeps_its_tombstones, record_is_not_widened),
     (removal_writes_back_no_items, any_read_is_written_back),
     (removal_writes_back_no_items, any_write_is_proof),
     (removal_with_r_1_writes_back_no_items, one_owner_is_enough),
