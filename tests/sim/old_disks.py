@@ -13,6 +13,7 @@ from unittest import mock
 
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.node.disk_check import ALONE_MS
+from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
@@ -236,6 +237,61 @@ def rebuilt_node_recognises_an_old_disk() -> None:
         assert not s.holders()
 
 
+@contextmanager
+def _third_owner_lacks_a_write(s: Story) -> Iterator[list[VolumeSnapshot]]:
+    """Remove a tombstone while the third owner has not caught up. Yield the others' old disks."""
+    with mock.patch.object(RepairSchedule, "next", return_value=None):  # it has much else to do
+        s.put()
+        s.nodes[2].stop()
+        s.put(b"missed")
+        s.nodes[2].start()
+        s.wait(1)
+        snapshots = [VolumeSnapshot(node) for node in s.nodes[:2]]
+        s.delete_for_good()
+        s.wait(0.5)
+        s.nodes[2].stop()  # it must know from its disk that it is behind
+        yield snapshots
+
+
+def write_that_the_only_current_disk_has_missed_stays(is_lost: bool = True) -> None:
+    with story() as s:
+        with _third_owner_lacks_a_write(s) as (first, second):
+            first.restore()
+            second.restore()
+            if is_lost:
+                s.nodes[1].damage("wipe", "")
+        s.start(6)
+        assert s.holders(b"missed") == s.nodes
+        assert "may be back" in advice_of(s.nodes[0])
+
+
+def write_that_only_two_old_disks_have_stays() -> None:
+    write_that_the_only_current_disk_has_missed_stays(is_lost=False)
+
+
+def two_owners_that_are_behind_replace_an_old_disk_together() -> None:
+    with story() as s:
+        with _third_owner_lacks_a_write(s) as (first, _):
+            s.nodes[1].stop()
+            s.start(1)
+            s.put(b"other")
+            s.delete_for_good(b"other")
+            first.restore()
+        s.start(6)
+        assert not s.holders() and s.holders(b"missed") == s.nodes
+
+
+def owner_that_has_caught_up_replaces_two_old_disks() -> None:
+    with story() as s:
+        with _third_owner_lacks_a_write(s) as snapshots:
+            pass
+        s.start(2)
+        for snapshot in snapshots:
+            snapshot.restore()
+        s.start(6)
+        assert not s.holders() and s.holders(b"missed") == s.nodes
+
+
 def newest_copies_stay_if_all_disks_are_old(nodes: int = 4, n: int = 2) -> None:
     with story(nodes=nodes, n=n, r=1, w=n, partitions=8) as s:
         keys, snapshots = [b"%d" % i for i in range(24)], []
@@ -430,6 +486,10 @@ STORIES: tuple[Callable[[], None], ...] = (
     old_hint_is_not_delivered,
     old_disk_waits_for_an_owner_that_is_down,
     rebuilt_node_recognises_an_old_disk,
+    write_that_the_only_current_disk_has_missed_stays,
+    write_that_only_two_old_disks_have_stays,
+    two_owners_that_are_behind_replace_an_old_disk_together,
+    owner_that_has_caught_up_replaces_two_old_disks,
     newest_copies_stay_if_all_disks_are_old,
     only_copy_stays,
     power_losses_while_data_is_set_aside_change_nothing,

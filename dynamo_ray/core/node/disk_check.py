@@ -9,12 +9,15 @@ Nodes keep two bookmarks (disk_history.py) of each other:
 
 A partition is set aside only on the word of one of its owners, and a node can know a bookmark
 beyond another's disk only if its own disk is the newer one. So if all disks are old, each
-partition's newest copy stays. See the rule current-disks in docs/internals/invariants.md.
+partition's newest copy stays. An owner that had missed writes at that bookmark is not enough alone,
+because the old disk may have their last copies. See the rule current-disks in
+docs/internals/invariants.md, and specs/old_disks.pml.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -33,6 +36,8 @@ class Verdict(NamedTuple):
     set_aside: frozenset[int]
     keep_after: int = OPEN_END
     """The log's records after this position stay: no removed tombstone can cover them."""
+    kept: int = 0
+    """The number of outdated partitions that stay, because the other owners may lack writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +50,8 @@ class Bookmarks:
     filled: frozenset[int] = frozenset()
     """The owned partitions that were once complete on this disk, even if they are doubted now."""
     verdict: Verdict | None = None
+    behind: frozenset[int] = frozenset()
+    """The partitions that had missed writes when `required` advanced, until they have caught up."""
 
 
 class Report(NamedTuple):
@@ -55,6 +62,7 @@ class Report(NamedTuple):
     seen: Bookmark | None  # the receiver's
     required: Mapping[bytes, Bookmark]
     vouched: frozenset[int]  # the partitions in which the sender's copy can replace an older one
+    behind: frozenset[int] = frozenset()  # those in which it can only together with others
 
 
 class DiskCheck:
@@ -65,13 +73,15 @@ class DiskCheck:
     """
 
     def __init__(
-        self, me: bytes, state: Bookmarks, position: int, ring: Ring, is_blank: bool
+        self, me: bytes, state: Bookmarks, position: int, ring: Ring, w: int, is_blank: bool
     ) -> None:
         self.state = state
         self.saved: Bookmarks | None = None
         self.is_suspect = False
         """Whether some bookmark is beyond this disk."""
         self._me, self._position = me, position
+        self._needed = ring.copies - w + 1  # so many owners together have every write
+        self._missed: Set[int] = frozenset()
         self._reached_ms: int | None = None
         self._every = frozenset(range(ring.partitions))
         self._has_waited = is_blank
@@ -121,7 +131,8 @@ class DiskCheck:
     def report_for(self, node: bytes, own: Bookmark | None) -> Report:
         # A new bookmark overwrites the receiver's evidence, so that must have been examined first.
         state, own = self.state, own if node in self._reports else None
-        return Report(self._me, own, state.seen.get(node), state.required, self._vouched())
+        seen = state.seen.get(node)
+        return Report(self._me, own, seen, state.required, self._vouched(), state.behind)
 
     def on_report(self, report: Report) -> None:
         if report.node in self._gone:
@@ -148,12 +159,18 @@ class DiskCheck:
         """Record that tombstones may be removed because the nodes have reached `bookmarks`."""
         current = (one for one in bookmarks if one.node not in self._gone)
         if (required := latest_of(self.state.required, current)) != self.state.required:
-            self.state = replace(self.state, required=required)
+            behind = self.state.behind.union(self._missed)
+            self.state = replace(self.state, required=required, behind=behind)
 
-    def on_partitions(self, owned: frozenset[int], doubted: frozenset[int]) -> None:
-        """Record which partitions the node owns, and which of them may be incomplete."""
+    def on_partitions(
+        self, owned: frozenset[int], doubted: frozenset[int], missed: Set[int]
+    ) -> None:
+        """Record which partitions the node owns, and which may have lost or missed writes."""
         if not self.may_serve:
             return
+        self._missed = missed
+        if not self.state.behind <= missed:
+            self.state = replace(self.state, behind=self.state.behind.intersection(missed))
         if (filled := owned - (doubted - self.state.filled)) != self.state.filled:
             self.state = replace(self.state, filled=filled)
         # With another node's bookmarks, this one claims to be as new. So it must have caught up.
@@ -206,11 +223,15 @@ class DiskCheck:
     def _conclude(self, held: frozenset[int], random: int) -> None:
         history = self.state.history
         lacking = history.lacking(self.state.required.get(self._me), self._every)
-        set_aside = frozenset[int]()
+        set_aside, vouchers = frozenset[int](), Counter[int]()
         for report in self._reports.values():
             stale = history.lacking(report.required.get(self._me), self._every)
             lacking |= stale
-            set_aside |= self._replaceable(stale & held, report)
+            vouched = self._replaceable(stale & held, report)
+            vouchers.update(vouched)
+            set_aside |= vouched - report.behind
+        set_aside |= {partition for partition, count in vouchers.items() if count >= self._needed}
+        kept = len(vouchers.keys() - set_aside)
         unheard = self.unheard
         if any(unheard.intersection(self._ring.owners(p)) for p in (lacking & held) - set_aside):
             return  # an owner that is down may have removed tombstones that this copy lacks
@@ -224,7 +245,7 @@ class DiskCheck:
         known = self.state.required, *(report.required for report in self._reports.values())
         positions = [of[self._me].data for of in known if self._me in of and not is_old]
         keep_after = max(positions, default=OPEN_END)
-        verdict = Verdict(is_old, set_aside, keep_after) if is_old or set_aside else None
+        verdict = Verdict(is_old, set_aside, keep_after, kept) if is_old or vouchers else None
         filled = self._vouched() - set_aside
         self.state = replace(self.state, history=history, filled=filled, verdict=verdict)
         self.is_suspect = verdict is not None

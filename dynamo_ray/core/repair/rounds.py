@@ -10,7 +10,7 @@ owner has begun and succeeded since. The node starts these at once, whether it l
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 from functools import cache
 from hashlib import blake2b
 from operator import itemgetter
@@ -71,6 +71,7 @@ class RepairSchedule:
         self._rank = cache(lambda at: blake2b(b"%d" % at + me, digest_size=8).digest())
         self._ring: Ring | None = None
         self._owned: set[int] = set()
+        self._missed: set[int] = set()
         self._others: dict[bytes, _Peer] = {}
         self._running: dict[ComparisonTask, None] = {}
         self._now_ms = self._first_round_ms = NEVER
@@ -94,10 +95,13 @@ class RepairSchedule:
             for at in owned | self._owned
             if before is None or before.owners(at) != ring.owners(at)
         ]
+        if before is not None:  # a new owner lacks what the previous one lacked
+            self._missed |= owned - self._owned
         self._owned = owned
         for partition in sorted(changed, key=self._rank):
             self._move(partition, before.owners(partition) if before else (), ring)
         self._others = {node: other for node, other in self._others.items() if other.shared}
+        self._missed = set(filter(self._is_behind, self._missed))
         for other in self._others.values() if changed else ():
             other.led = dict(sorted(other.led.items(), key=itemgetter(1)))
 
@@ -134,6 +138,14 @@ class RepairSchedule:
     def behind(self) -> int:
         """The number of partitions in which this node or another owner may have missed writes."""
         return len(set[int]().union(*(other.behind for other in self._others.values())))
+
+    @property
+    def missed(self) -> Set[int]:
+        """The partitions that are behind because this node itself may have missed writes."""
+        return self._owned if self._now_ms == NEVER else self._missed
+
+    def _is_behind(self, partition: int) -> bool:
+        return any(partition in other.behind for other in self._others.values())
 
     @property
     def behind_with(self) -> list[bytes]:
@@ -173,12 +185,14 @@ class RepairSchedule:
 
     def on_absent(self, now_ms: int) -> None:
         """Note that this node may have missed any write until now."""
+        self._missed |= self._owned
         for other in self._others.values():
             self._after_outage(other, now_ms)
 
     def on_missed(self, partitions: Iterable[int]) -> None:
         """Note that this node has missed writes to `partitions`, which other owners have."""
         missed = self._owned.intersection(partitions)
+        self._missed |= missed
         for other in self._others.values():
             other.fall_behind(sorted(missed & other.shared, key=self._rank))
 
@@ -237,6 +251,8 @@ class RepairSchedule:
                 other.led[partition] = began_ms
             if partition not in other.queue:  # else it fell behind again during the comparison
                 other.behind.discard(partition)
+                if partition in self._missed and not self._is_behind(partition):
+                    self._missed.remove(partition)
         else:
             other.queue[partition] = None
             pause_ms = self._pause_ms(other.retries.next_s())

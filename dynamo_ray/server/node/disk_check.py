@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress, count
+from operator import invert
 from typing import Any
 
 from dynamo_ray.core.membership.levels import Level, published_level
@@ -79,9 +80,8 @@ class DiskCheckDriver:
         self._began_ms = self._polled_ms = self._swept_ms = monotonic_ms()
         self._random = int.from_bytes(runtime.random_bytes(RUN_RANDOM_BITS // 8))
         self._is_blank = not store.identity.incarnation
-        self.check = DiskCheck(
-            member.me, self._recovered(), store.position, member.ring, self._is_blank
-        )
+        state, w = self._recovered(), member.settings.w
+        self.check = DiskCheck(member.me, state, store.position, member.ring, w, self._is_blank)
         self.may_serve = self.check.may_serve
         self.unheard = frozenset[bytes]()
         """The nodes that must get no data yet, because they may know that this disk is old."""
@@ -162,7 +162,7 @@ class DiskCheckDriver:
         if not check.has_passed:
             down = frozenset(filter(self._is_down, check.unheard))
             check.decide(monotonic_ms(), down, compress(count(), replica.maps), self._random)
-        check.on_partitions(replica.owned, replica.doubted)
+        check.on_partitions(replica.owned, replica.doubted, self._node.rounds.missed)
         if check.state.history is not history:
             self._save_soon()
         unheard = frozenset() if self._is_blank else check.unheard
@@ -352,6 +352,11 @@ def _describe(verdict: Verdict) -> str:
     text = "started from an old copy of its disk" if verdict.is_old else "had a damaged log"
     if verdict.set_aside:
         text += f", and moved the data of {len(verdict.set_aside)} partition(s) to quarantine/"
+    if verdict.kept:
+        text += (
+            f", and kept {verdict.kept} partition(s) in which the other owners had missed writes,"
+            " so keys that were deleted there may be back"
+        )
     return f"{text}; keep the other nodes up until it has rebuilt its data"
 
 
@@ -372,7 +377,8 @@ class _BookmarkingConnection:
 def _encode(report: Report) -> tuple[Any, ...]:
     own, seen = (b"" if one is None else one.to_bytes() for one in (report.own, report.seen))
     required = [one.to_bytes() for one in report.required.values()]
-    return report.node, own, seen, required, sorted(report.vouched)
+    # Earlier releases refuse a further field, but ignore numbers that name no partition.
+    return report.node, own, seen, required, sorted([*report.vouched, *map(invert, report.behind)])
 
 
 def _decode(fields: list[Any]) -> Report | None:
@@ -380,6 +386,8 @@ def _decode(fields: list[Any]) -> Report | None:
         node, own, seen, required, vouched = fields
         own, seen = (decode_bookmark(one) if one else None for one in (own, seen))
         known = latest_of({}, map(decode_bookmark, required))
-        return Report(node, own, seen, known, frozenset(vouched)) if type(node) is bytes else None
+        behind = frozenset(~one for one in vouched if one < 0)
+        report = Report(node, own, seen, known, frozenset(x for x in vouched if x >= 0), behind)
+        return report if type(node) is bytes else None
     except (ValueError, TypeError, struct.error):
         return None

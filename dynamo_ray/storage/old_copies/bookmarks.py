@@ -36,7 +36,8 @@ def save_bookmarks(disk: Disk, state: Bookmarks) -> None:
         "seen": sorted(one.to_bytes().hex() for one in state.seen.values()),
         "required": sorted(one.to_bytes().hex() for one in state.required.values()),
         "filled": sorted(state.filled),
-        "verdict": verdict and [verdict.is_old, sorted(verdict.set_aside), verdict.keep_after],
+        "behind": sorted(state.behind),
+        "verdict": verdict and [verdict.is_old, sorted(verdict.set_aside), *verdict[2:]],
     }
     write_checksummed(disk, PATH, content)
 
@@ -55,8 +56,9 @@ def load_bookmarks(disk: Disk) -> Bookmarks | None:
             for name in ("seen", "required")
         )
         row = stored["verdict"]
-        verdict = Verdict(row[0], frozenset(row[1]), row[2]) if row else None
-        return Bookmarks(history, seen, required, frozenset(stored["filled"]), verdict)
+        verdict = Verdict(row[0], frozenset(row[1]), *row[2:4]) if row else None
+        filled, behind = frozenset(stored["filled"]), frozenset(stored.get("behind", ()))
+        return Bookmarks(history, seen, required, filled, verdict, behind)
     return None
 
 

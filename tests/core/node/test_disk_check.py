@@ -30,7 +30,7 @@ def at(position: int, run: int = 1, node: bytes = ME) -> Bookmark:
 
 def restarted(found: Extent = WHOLE) -> DiskCheck:
     history = DiskHistory(7, False, {1: found}).with_run(0, 0)
-    check = DiskCheck(ME, Bookmarks(history), 10, RING, is_blank=False)
+    check = DiskCheck(ME, Bookmarks(history), 10, RING, 2, is_blank=False)
     check.on_members(RING, NODES, ())
     return check
 
@@ -74,8 +74,8 @@ def test_wait_of_a_lone_node_begins_when_a_member_reaches_it() -> None:
 def test_node_does_not_vouch_for_a_partition_that_it_has_never_had() -> None:
     check = restarted()
     hear(check, at(10), at(10))
-    check.on_partitions(BOTH, frozenset({1}))
-    check.on_partitions(BOTH, BOTH)
+    check.on_partitions(BOTH, frozenset({1}), frozenset())
+    check.on_partitions(BOTH, BOTH, frozenset())
     report = check.report_for(B, None)
     assert report.vouched == {0} and not report.required
 

@@ -13,6 +13,7 @@ from dynamo_ray.core.node import disk_check
 from dynamo_ray.core.node.disk_check import ConfirmedBookmarks, DiskCheck
 from dynamo_ray.core.node.disk_history import DiskHistory
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.server.node import disk_check as driver
 from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.server import NodeServer
@@ -34,6 +35,11 @@ def replaced(owner: Any, name: str, by: Any) -> Mutation:
 
 def skipped(owner: Any, name: str, result: Any = None) -> Mutation:
     return replaced(owner, name, lambda *args: result)
+
+
+def constant(owner: Any, name: str, value: Any) -> Mutation:
+    fixed = property(lambda _: value, lambda *_: None)
+    return lambda patch: patch.setattr(owner, name, fixed, raising=False)
 
 
 def omit_own_bookmark(patch: Patch) -> None:
@@ -87,6 +93,18 @@ MUTATIONS: dict[str, tuple[Mutation, Callable[[], None]]] = {
     "only an owner's word counts": (
         replaced(DiskCheck, "_replaceable", lambda self, stale, report: stale),
         stories.newest_copies_stay_if_all_disks_are_old,
+    ),
+    "an owner that has missed writes is not enough": (
+        replaced(RepairSchedule, "missed", frozenset()),
+        stories.write_that_the_only_current_disk_has_missed_stays,
+    ),
+    "two such owners are enough": (
+        constant(DiskCheck, "_needed", 3),
+        stories.two_owners_that_are_behind_replace_an_old_disk_together,
+    ),
+    "an owner that has caught up is enough again": (
+        skipped(RepairSchedule, "_is_behind", True),
+        stories.owner_that_has_caught_up_replaces_two_old_disks,
     ),
     "a damaged owner's word does not count": (
         replaced(DiskCheck, "_vouched", lambda self: self.state.filled),
