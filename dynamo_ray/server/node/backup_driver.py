@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 
 from dynamo_ray.core.membership.levels import Level, published_level
@@ -29,10 +30,10 @@ class BackupDriver:
         self._has_gap = earlier != self._storage.backed_up[0]
         if not earlier and not self._storage.store.doubted:  # a node of a new cluster
             self._record.last_ms = max(self._record.last_ms, NO_BACKUP)
-        is_empty = self._record.last_ms == UNKNOWN
-        # Whether an earlier disk of this node may have recorded a backup that no other node knows.
-        self._has_forgotten = is_empty or self._storage.verdict is not None
-        self._forgetful: dict[bytes, str] = {}  # the nodes that have said so, and in which run
+        # On an empty or old disk, the node may have forgotten what it sent to a later backup.
+        is_current = self._record.last_ms != UNKNOWN and self._storage.verdict is None
+        self._remembers_until_ms = inf if is_current else self._record.last_ms
+        self._forgetful: dict[bytes, str] = {}  # the nodes that report that, and their runs
         self._unaware: set[bytes] = set()  # the nodes that have no record either
         self._saving = asyncio.Lock()
         self._next_s = 0.0
@@ -41,7 +42,8 @@ class BackupDriver:
         member.time.machine.on_stored(backup_s - runtime.monotonic())
 
     def report(self) -> dict[str, Any]:
-        run = self._storage.store.identity.incarnation.hex() if self._has_forgotten else ""
+        has_forgotten = self._record.last_ms > self._remembers_until_ms
+        run = self._storage.store.identity.incarnation.hex() if has_forgotten else ""
         return {"backups": self._record.encode().hex(), "forgot_backups": run}
 
     def on_report(self, node: bytes, report: dict[str, Any]) -> None:
