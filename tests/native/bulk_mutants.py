@@ -179,6 +179,7 @@ CHANGES: dict[str, list[tuple[str, ...]]] = {
         ("latest_ballot(own)", "own->accepted"),
         ("base) > `0`", "-1"),
         ("own->accepted.size", "0"),
+        ("compare_ballots(base, own->watermark_promised) >= 0", "1", "0"),
         ("own->watermark.version", "0", "own->watermark.version + 1"),
         ("content->version", "content->version + 1"),
         ("own->watermark.forgotten", "NO_ID"),

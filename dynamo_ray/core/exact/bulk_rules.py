@@ -7,7 +7,7 @@ Skipping is safe with two kinds of ballot:
   its own replica, and sends the ballot last accepted there (the *base*) with the new value. Another
   replica promises and accepts in one step, after two checks: the new ballot must be higher than
   any it has promised, and it must not have accepted a ballot higher than the base. For a key that
-  neither replica holds, there is a third check, against garbage collection (`_follows_watermark`).
+  this replica lacks, there is a third check, against its GC watermark.
 
 native/exact/ implements the same rules in C. This module is their specification.
 """
@@ -122,8 +122,12 @@ def _may_accept(
     # A ballot is promised only once, and a prepare would find the later of the accepted ballots.
     if ballot <= register.promised or (register.accepted or meta.cutoff) > base:
         return False
+    if register.accepted:
+        return True
     is_written = base != NO_BALLOT and not base.endswith(NO_NODE_ID)  # a cutoff has no node id
-    return is_written or bool(register.accepted) or _follows_watermark(meta, content)
+    # Healing needs no new ballot, so a tombstone can replace the base at the proposer, and then be
+    # removed everywhere, while this message is on its way.
+    return base >= meta.watermark.promised if is_written else _follows_watermark(meta, content)
 
 
 def _follows_watermark(meta: PartitionMeta, content: bytes) -> bool:

@@ -49,6 +49,7 @@ static bool read_meta(PyObject *meta, KeyState *state) {
     state->watermark = (Content){.version = version, .since = NO_ID, .forgotten = id.ptr};
     return id.size == OPERATION_ID_SIZE &&
            read_slice(PyTuple_GET_ITEM(mark, PROMISED), &state->promised) &&
+           read_slice(PyTuple_GET_ITEM(mark, PROMISED), &state->watermark_promised) &&
            read_slice(PyTuple_GET_ITEM(meta, IDS), &state->acceptor_ids) &&
            read_slice(PyTuple_GET_ITEM(meta, RESERVED), &state->reserved) &&
            read_slice(PyTuple_GET_ITEM(meta, CUTOFF), &state->cutoff);

@@ -13,7 +13,7 @@ typedef struct {
     Place place;
     PyObject *stored; /* a new reference or NULL; it owns the register's bytes */
     Slice promised, accepted, content;
-    Slice acceptor_ids, reserved, cutoff, least_promised;
+    Slice acceptor_ids, reserved, cutoff, least_promised, watermark_promised;
     Content watermark;
 } KeyState;
 

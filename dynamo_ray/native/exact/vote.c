@@ -14,7 +14,8 @@ static bool may_accept(const KeyState *own, Slice ballot, const Content *content
     if (base.ptr == NULL) return compare_ballots(ballot, own->promised) >= 0;
     if (compare_ballots(ballot, own->promised) <= 0) return false;
     if (compare_ballots(latest_ballot(own), base) > 0) return false;
-    if (is_written(base) || own->accepted.size) return true;
+    if (own->accepted.size) return true;
+    if (is_written(base)) return compare_ballots(base, own->watermark_promised) >= 0;
     return content->version > own->watermark.version &&
            compare_ids(content->forgotten, own->watermark.forgotten) >= 0;
 }

@@ -135,6 +135,9 @@ def ballot_is_repeated_after_a_restart(s: BulkStage) -> None:
 @scenario("a base below the cutoff is refused")
 def proposer_has_missed_a_compaction(s: BulkStage) -> None:
     compact_without_n2(s)
+    acceptor = s.nodes[1].owner.acceptor  # its GC watermark would refuse that base too
+    meta = acceptor.meta(0)
+    acceptor.store(0, meta._replace(watermark=meta.watermark._replace(promised=b"")))
     s.only(1, 2)
     count_from(s, 2, HIGH)
     s.put(2, b"x", 1)
@@ -180,9 +183,9 @@ def duplicate_write_of_a_removed_key(s: BulkStage) -> None:
 
 
 @scenario("a key whose base is a cutoff counts as new")
-def proposer_has_an_old_cutoff(s: BulkStage) -> None:
+def proposer_has_a_cutoff_but_no_watermark(s: BulkStage) -> None:
     remove_without_n0(s)
-    set_metadata(s, cutoff=make_ballot(initial_acceptor_ids(3), 0, NO_NODE_ID))
+    set_metadata(s, cutoff=make_ballot(initial_acceptor_ids(3), HIGH - 1, NO_NODE_ID))
     s.put(0, b"x")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.core.exact import bulk_rules
 from dynamo_ray.core.exact.ballots import encode_register, make_ballot
 from dynamo_ray.core.exact.content import Content, decode_content
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -12,7 +13,8 @@ from dynamo_ray.core.healing.learner import Learner
 from dynamo_ray.core.healing.steps import Ask, HealingError
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.paxos import Forget, Vote
+from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
+from tests.core.exact.breaks import rewrite
 from tests.core.exact.world import founded
 
 IDS, PLACE = bytes(36), (0, b"k")
@@ -75,6 +77,21 @@ def late_reply_revives_no_removed_key():
     return owners.value() is None
 
 
+def late_write_on_a_healed_copy_revives_no_removed_key():
+    owners = Owners()
+    owners.vote([0, 1, 2], 1, Content(b"v", 1))
+    owners.vote([0, 1], 2, Content(None, 2))
+    # n2 begins a write on its outdated copy, under a conditional ballot. Its message is delayed.
+    owners.vote([2], 5)
+    following, content = ballot(6)[len(IDS) :], Content(b"v, changed", 2).to_bytes()
+    late = Accept(following, [b"k"], [0], [ballot(5)], [content], [ballot(1)])
+    owners.heal(2)
+    for number in range(3):
+        owners.ask(number, Forget([b"k"], [0], [ballot(2)]))
+    owners.ask(0, late)
+    return owners.value(0) is None
+
+
 def value_of_a_minority_gets_no_majority_below_a_promise():
     owners = Owners()
     owners.vote([0], 1, Content(b"v", 1))
@@ -116,6 +133,12 @@ def test_healing_is_safe_only_with_each_of_its_rules(monkeypatch, story, target,
     assert story()
     monkeypatch.setattr(target, name, broken)
     assert not story()
+
+
+def test_late_write_on_a_copy_that_was_healed_since_revives_no_removed_key(monkeypatch):
+    assert late_write_on_a_healed_copy_revives_no_removed_key()
+    rewrite(bulk_rules._may_accept, "base >= meta.watermark.promised", "True", monkeypatch)
+    assert not late_write_on_a_healed_copy_revives_no_removed_key()
 
 
 def test_late_reply_does_not_replace_a_newer_vote():
