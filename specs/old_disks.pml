@@ -100,8 +100,8 @@ end:
 proctype node(byte n) {
 end:
   do
-  /* The other two owners acknowledge the write, and this one learns that it has missed one. */
-  :: d_step { !is_written && SERVES(LEFT(n)) && SERVES(RIGHT(n)) ->
+  /* Owners 0 and 1 acknowledge the write, and owner 2 learns that it has missed one. */
+  :: d_step { n == 2 && !is_written && SERVES(LEFT(n)) && SERVES(RIGHT(n)) ->
        is_written = true; is_behind[n] = true;
        disk[LEFT(n)].has_write = true; disk[RIGHT(n)].has_write = true }
 
