@@ -22,8 +22,9 @@ from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
+from dynamo_ray.sim.outside.limits import Span
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.virtual.network import DEFAULT_LINKS
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Stream
 from dynamo_ray.sim.virtual.patching import Patches, simulated
 from dynamo_ray.sim.virtual.world import World
 
@@ -101,6 +102,8 @@ class SimCluster(Hosts):
         for host in self.members.values():
             if host.ended:
                 continue
+            host.wake()
+            host.correct_clock()
             host.set_clock(0.0)
             if host.process is not None:
                 host.process.resume()
@@ -199,6 +202,9 @@ class SimCluster(Hosts):
             if host.level < LATEST:
                 witness_of(host).check_request(stream.other.host, frame.kind, frame.fields)
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
+
+    def on_reset(self, stream: Stream) -> None:
+        self.limits.breaks.append(Span(stream.host, self.now_us, self.now_us))
 
     def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
         host = self.members.get(stream.host)

@@ -15,12 +15,11 @@ from dynamo_ray.core.node.disk_check import Verdict
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
-from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.sim.checkers.history import History, RunConfig
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
-from dynamo_ray.sim.outside.limits import Limits, Span
+from dynamo_ray.sim.outside.limits import Limits, Loss, Span
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -29,6 +28,7 @@ from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process
 RESTART_S = 0.2
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
 FREE_BYTES_MAX = 8192
+TIME_SERVICE_S = 3.0  # how long the system clock stays behind after a freeze
 LEAVE_S = 2.0  # how long a removed node keeps running, so that others learn of its removal
 
 
@@ -46,6 +46,7 @@ class Host:
         self.ended = self.is_closing = False
         self.was_closed = False
         self.runs = 0
+        self._wake: Callable[[], None] | None = None
 
     @property
     def up(self) -> bool:
@@ -98,19 +99,42 @@ class Host:
     def on_failed_start(self, error: Exception) -> None:
         raise error
 
+    def suspend(self, is_frozen: bool) -> bool:
+        """Stop the machine until `wake`, or return False if it is not running."""
+        if not self.up or self._wake is not None:
+            return False
+        self._wake = (self.world.freeze if is_frozen else self.world.sleep)(self.name)
+        return True
+
+    def wake(self) -> None:
+        if (wake := self._wake) is not None:
+            self._wake = None
+            wake()
+            self.world.after(TIME_SERVICE_S, None, self.correct_clock)
+
+    def correct_clock(self) -> None:
+        """Let the system clock catch up with the time that it has lost in a freeze."""
+        if self._wake is None:
+            self.world.clocks[self.name].correct()
+
     def stop(self, power_loss: bool = False) -> None:
+        self.wake()
         if self.process is not None and self.up:
             self.cluster.network.drop_output(self.process)
             self.process.kill()
-            self.cluster.limits.breaks.append(self.now_us)
+            self._note_break()
         self.server = None
+
+    def _note_break(self) -> None:
+        """Tell the checkers that this member's connections end, so that puts may be resent."""
+        self.cluster.limits.breaks.append(Span(self.name, self.now_us, self.now_us))
 
     def restart(self, away_s: float) -> None:
         """Stop the member gracefully, like SIGTERM, and start it again `away_s` seconds later."""
         process, server = self.process, self.server
         assert process is not None
         self.is_closing = True
-        self.cluster.limits.breaks.append(self.now_us)
+        self._note_break()
 
         async def close() -> None:
             await self.close(server)
@@ -270,7 +294,7 @@ class NodeHost(Host):
         durability = self.cluster.durability
         is_safe = durability.survives_power if power_loss else durability.survives_process
         if self.is_damaged or not is_safe:
-            self._note_loss()
+            self.note_loss()
         self.lost_power = self.lost_power or power_loss
         if power_loss:
             self.computer.lose_power()
@@ -294,14 +318,15 @@ class NodeHost(Host):
 
     def lose(self, states: dict[bytes, bytes]) -> None:
         """Record that the cluster has lost this node for good, with the `states` that it kept."""
-        self._note_loss()
+        self.note_loss()
         self.witness.record_lost(states)
         for span in self.cluster.limits.replaced if self.ended else ():
-            if span.node == self.name:
+            if span.member == self.name:
                 span.ended = min(span.ended, self.now_us)
 
-    def _note_loss(self) -> None:
-        self.cluster.limits.losses.append(Span(self.name, self.now_us))
+    def note_loss(self) -> None:
+        """Tell the checkers that a fault may have cost this node data."""
+        self.cluster.limits.losses.append(Loss(self.name, self.now_us, self.now_us))
 
     def leave(self) -> None:
         """Set the node's weight to 0, so that it gives up all its partitions. Idempotent."""
@@ -321,9 +346,8 @@ class NodeHost(Host):
     def set_shortage(self, shortage: str) -> None:
         self.shortage = shortage
         if self.has_record and self.server is not None:
-            self.call_inside(
-                self.server.housekeeping.check_usage, self.call_inside(runtime.monotonic)
-            )
+            assert self.process is not None
+            self.call_inside(self.server.housekeeping.check_usage, self.process.time())
 
     def damage(self, kind: str, where: str) -> None:
         """Inject a disk fault, such as a bit flip, into files whose paths start with `where`."""
@@ -332,7 +356,7 @@ class NodeHost(Host):
         # At durability `synced`, a failed fsync cannot lose acknowledged writes.
         self.is_damaged |= kind != "fsync" or not self.cluster.durability.survives_power
         if self.is_damaged:
-            self._note_loss()
+            self.note_loss()
         if kind == "fsync":
             disk.failing = self.has_bad_sync = True
         elif kind == "wipe":

@@ -58,6 +58,9 @@ class Watcher(Protocol):
     def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
         """Called before a process passes received bytes directly to its C fast path."""
 
+    def on_reset(self, stream: Stream) -> None:
+        """Called when a fault breaks a connection."""
+
 
 class WatchedNetwork(Network):
     def __init__(self, world: World, link_quality: LinkQuality, watcher: Watcher) -> None:
@@ -68,6 +71,10 @@ class WatchedNetwork(Network):
         if REDIS_PORT in (here[1], there[1]):
             return Stream(self, process, here, there)
         return WatchedStream(self, process, here, there)
+
+    def _break(self, stream: Stream) -> None:
+        self.watcher.on_reset(stream)
+        super()._break(stream)
 
 
 class WatchedStream(Stream):

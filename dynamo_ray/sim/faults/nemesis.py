@@ -106,9 +106,11 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
         _allow_for_wrong_clock(cluster)
         host.set_clock(float(fault.other))
         return partial(host.set_clock, 0.0)
+    if fault.kind in ("freeze", "sleep"):
+        _allow_for_wrong_clock(cluster)
+        return host.wake if host.suspend(is_frozen=fault.kind == "freeze") else None
     if fault.kind == "reset":
         cluster.network.reset(host.name)
-        cluster.limits.breaks.append(cluster.now_us)
         return _no_undo
     if fault.kind == "cut":
         return _cut(cluster, [(host.name, fault.other)])

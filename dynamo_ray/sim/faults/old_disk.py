@@ -35,6 +35,7 @@ class VolumeSnapshot:
         files = {path: one for path, one in disk.now.items() if not path.startswith(where)}
         files |= {path: one for path, one in self._files.items() if path.startswith(where)}
         disk.wipe()
+        host.note_loss()
         disk.now = deepcopy(files)
         disk.durable = dict(disk.now)
         for file in filter(None, disk.now.values()):

@@ -34,6 +34,15 @@ class SharedCalls:
                 end = max(end, self.limits.last_effect(change) + ttl_us + self.limits.tolerance_us)
         return end
 
+    def may_have_expired(self, addition: Change, read: Get) -> bool:
+        """Return whether an addition's lifetime may be over, even with the renewals that count."""
+        limits, last = self.limits, addition
+        for change in self.changes if addition.ttl_us else ():
+            is_in_time = change.ended + limits.tolerance_us < last.began + last.ttl_us
+            if is_in_time and limits.must_see(change, last) and limits.must_see(read, change):
+                last = change
+        return 0 < last.ttl_us <= read.ended + limits.tolerance_us - last.began
+
     def shown(self) -> Iterator[tuple[Get, Hashable, list[Change]]]:
         """Yield each item of each read, with the additions from which it may stem."""
         for read in self.reads:
@@ -56,18 +65,16 @@ def items_added(value: SharedCalls) -> Iterator[str]:
 
 
 def items_kept(value: SharedCalls) -> Iterator[str]:
-    """shared.md: a removal "undoes only the additions that it finds", and each change "keeps its
-    items for at least its own lifetime"."""
+    """shared.md: a removal "undoes only the additions that it finds", and a set with a lifetime
+    lasts that long "after its last change"."""
     limits = value.limits
     for read in value.reads:
         for item, additions in value.additions.items():
             for added in additions if item not in read.values else ():
-                if 0 < added.ttl_us <= read.ended + limits.tolerance_us - added.began:
-                    continue
                 removals = (one for one in value.removals[item] if one is not added)
                 if any(added.began <= one.ended and one.began <= read.ended for one in removals):
                     continue
-                if limits.must_see(read, added):
+                if limits.must_see(read, added) and not value.may_have_expired(added, read):
                     yield f"{read} misses {item!r} of {added}, which nothing has removed"
 
 

@@ -14,11 +14,21 @@ HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at leas
 
 @dataclass(slots=True)
 class Span:
-    """The time during which something was wrong with a node."""
+    """The time in which something happened to a member. For an event, the bounds of its moment."""
 
-    node: str
+    member: str
     began: int
     ended: int = FOREVER
+
+    def overlaps(self, call: Call) -> bool:
+        return self.began <= call.ended and call.began <= self.ended
+
+
+@dataclass(slots=True)
+class Loss(Span):
+    """A fault that may have cost a node data. At `healed`, the cluster was healthy again."""
+
+    healed: int = FOREVER
 
 
 @dataclass(slots=True)
@@ -34,10 +44,9 @@ class Limits:
     """False if members run a release in which a put replaces only what one node holds."""
     tolerance_us: int = 1000
     """How far the times of two members may be apart."""
-    breaks: list[int] = field(default_factory=list)
-    """The times at which a member's process ended, or its connections were reset."""
-    losses: list[Span] = field(default_factory=list)
-    """From each fault that may have cost a node data, until the cluster was healthy again."""
+    breaks: list[Span] = field(default_factory=list)
+    """When a member's process ended, or its connections were reset."""
+    losses: list[Loss] = field(default_factory=list)
     replaced: list[Span] = field(default_factory=list)
     """The times during which nodes that had been replaced still ran."""
 
@@ -45,14 +54,10 @@ class Limits:
         """Return whether a write was slow enough to be hedged, or may have lost a connection."""
         if call.outcome != OK or (isinstance(call, Put) and call.was_repeated):
             return True
-        is_broken = any(call.began <= at <= call.ended for at in self.breaks)
-        return is_broken or call.ended - call.began >= HEDGE_US
+        return call.ended - call.began >= HEDGE_US or any(x.overlaps(call) for x in self.breaks)
 
     def last_effect(self, write: Call) -> int:
-        """Return the last time at which a node may apply a write.
-
-        "If it is resent, that can be a value written up to its time-out later."
-        """
+        """Return the last time at which a node may apply a write, or a delayed attempt of it."""
         return write.ended + self.timeout_us * self.may_be_resent(write)
 
     def must_see(self, read: Call, write: Call) -> bool:
@@ -61,7 +66,7 @@ class Limits:
         guide.md: "To be sure that a read sees your earlier write, use R + W > N and pass
         strict=True to both calls." README: "Replicas of ordinary keys converge once faults stop."
         """
-        if write.outcome != OK or write.ended >= read.began:
+        if write.outcome != OK or write.ended > read.began:
             return False
         if read.is_final and read.r == self.n:
             return self._copies(write, read.ended) > 0
@@ -70,8 +75,12 @@ class Limits:
         return has_owners and self._meets(write, read, read.r)
 
     def must_overwrite(self, write: Put, earlier: Put) -> bool:
-        """Return whether a write without a context must replace an earlier one."""
-        if not self.overwrites or earlier.outcome != OK or earlier.ended >= write.began:
+        """Return whether a write without a context must replace an earlier one.
+
+        It need not "if the two writes have no owner in common that has kept its data: one was
+        sloppy, or their W add up to no more than N".
+        """
+        if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
             return False
         quorum = write.w - len(self._lost_during(write))
         return self._is_strict(write) and self._meets(earlier, write, quorum)
@@ -96,15 +105,15 @@ class Limits:
         early = self._lost_during(write)
         later = [one for one in self.losses if write.ended < one.began <= at]
         for loss in later:
-            at_once = {one.node for one in later if one.began <= loss.began <= one.ended}
+            at_once = {one.member for one in later if one.began <= loss.began <= one.healed}
             if len(early | at_once) >= write.w:
                 return 0
         # A node gets back what was acknowledged before its loss, by the cluster's W.
-        lost = early | {one.node for one in later if write.w < self.w}
+        lost = early | {one.member for one in later if write.w < self.w}
         return max(0, write.w - len(lost))
 
     def _lost_during(self, call: Call) -> set[str]:
-        return {one.node for one in self.losses if call.began <= one.began <= call.ended}
+        return {one.member for one in self.losses if one.overlaps(call)}
 
     def _replaced_during(self, call: Call) -> int:
         """Count the replaced nodes that may have answered a call.
@@ -112,4 +121,4 @@ class Limits:
         nodes.md: such a node "can still serve stale reads with R=1, and acknowledge writes with W=1
         that no other node has. Larger quorums are safe".
         """
-        return sum(one.began <= call.ended and call.began <= one.ended for one in self.replaced)
+        return sum(one.overlaps(call) for one in self.replaced)

@@ -17,17 +17,36 @@ class KeyCalls:
         self.gets = [get for get in gets if get.outcome == OK]
         self.by_value: dict[Hashable, Put] = {p.value: p for p in self.puts if p.value is not None}
         self.last_effect = {put: limits.last_effect(put) for put in self.puts}
-        named: dict[bytes | None, set[Put]] = {}
-        for get in self.gets:
-            named.setdefault(get.returned, set()).update(self.shown(get))
-        for put in self.puts:
-            named.setdefault(put.returned, set()).add(put)
-        self.named = {
-            put: {one for one in named.get(put.context, ()) if one is not put}
-            for put in self.puts
-            if put.context is not None
-        }
+        self._sources: dict[bytes | None, list[Get | Put]] = {}
+        for call in list[Get | Put]((*self.gets, *self.puts)):
+            if call.returned is not None:
+                self._sources.setdefault(call.returned, []).append(call)
+        self.named = {put: self._named_by(put) for put in self.puts if put.context is not None}
         """For each write with a context, the writes that its caller had seen or made."""
+        self._late = {put: self._hit_late_by(put) for put in self.puts if put.context is None}
+
+    def _named_by(self, put: Put) -> set[Put]:
+        sources = self._sources.get(put.context, ())
+        seen = (self.shown(one) if isinstance(one, Get) else [one] for one in sources)
+        return set[Put]().union(*seen) - {put}
+
+    def _hit_late_by(self, put: Put) -> list[Put]:
+        """Return the writes that `put`, which has no context, may replace after it has returned.
+
+        limits.md: "A write with CONCURRENT or an older context counts as concurrent for the whole
+        time-out, if the call was resent", and "A write that timed out appears later".
+        """
+        later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
+        if put.outcome != OK or not self.limits.overwrites:
+            return later
+        return [one for one in later if one.context is not None and not self.follows(one, put)]
+
+    def follows(self, put: Put, earlier: Put) -> bool:
+        """Return whether the context of `put` is from `earlier`, or a read that had to see that."""
+        return any(
+            one is earlier or (isinstance(one, Get) and self.limits.must_see(one, earlier))
+            for one in self._sources.get(put.context, ())
+        )
 
     def shown(self, get: Get) -> list[Put]:
         found = (self.by_value[value] for value in get.values if value in self.by_value)
@@ -50,7 +69,8 @@ class KeyCalls:
             if put.context is not None:
                 todo += self.named[put]
                 continue
-            while overwritten < len(begun) and begun[overwritten].began <= self.last_effect[put]:
+            todo += (one for one in self._late[put] if one.began <= get.ended)
+            while overwritten < len(begun) and begun[overwritten].began < put.ended:
                 todo.append(begun[overwritten])
                 overwritten += 1
         return found
@@ -67,8 +87,7 @@ class KeyCalls:
         if not get.is_final:
             return True
         return put.context is None and any(
-            one is not put and one.began <= put.ended and put.began <= one.ended
-            for one in self.puts
+            one is not put and one.began < put.ended and put.began < one.ended for one in self.puts
         )
 
 
@@ -87,9 +106,9 @@ def values_written(key: KeyCalls) -> Iterator[str]:
 
 
 def values_kept(key: KeyCalls) -> Iterator[str]:
-    """README: "An acknowledged write is never lost", and "Conflicting values are kept, never
-    silently dropped." So a context replaces nothing that its read did not show, a put beats a
-    concurrent delete, and no lifetime ends early."""
+    """README: "An acknowledged write is never lost", and "Conflicting values are kept if each write
+    passes the context of its read, and a put then beats a concurrent delete." A lifetime that ends
+    early breaks this rule too."""
     for get in key.gets:
         excused = key.may_miss(get)
         for put in key.puts:
@@ -99,19 +118,24 @@ def values_kept(key: KeyCalls) -> Iterator[str]:
 
 def contexts_replace(key: KeyCalls) -> Iterator[str]:
     """guide.md: a put with `found.context` replaces "exactly the versions that this get returned",
-    and one with `written.context` "that put's value". They never come back."""
+    and one with `written.context` "that put's value". They never come back.
+
+    limits.md: the value of a put without a context stays "if that read was made before the put
+    returned or with R + W ≤ N".
+    """
     for get in key.gets:
         shown = key.shown(get)
         for old in (one for one in shown if not key.may_return(one, get)):
             for put, named in key.named.items():
-                if old in named and (put in shown or key.limits.must_see(get, put)):
+                is_due = old in named and (old.context is not None or key.follows(put, old))
+                if is_due and (put in shown or key.limits.must_see(get, put)):
                     yield f"{get} shows {old}, although {put} had its context"
                     break
 
 
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
-    """guide.md: a put or delete without a context replaces every value that was acknowledged before
-    it began, if the quorums of the two writes share an owner. They never come back."""
+    """README: "A put or delete without a context overwrites every value that was acknowledged
+    before it began. With strict=True, that holds through failures too."""
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):

@@ -29,7 +29,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from tests.client.contract import Awaited, fresh
 from tests.system.chaos.clusters import ROOT, DrillCluster, environment
 from tests.system.chaos.exact import ExactRecorder
-from tests.system.chaos.judging import joined, judged
+from tests.system.chaos.judging import joined, judged, judged_from_outside
 from tests.system.chaos.recording import Recorder, now_us
 
 BEFORE_S, AFTER_S = 2.0, 1.0
@@ -215,7 +215,7 @@ def drill(
         drilled.settled_s = round((settled - healed) / SECOND, 1) if settled else None
     else:
         asyncio.run(take_finals(hurt, history))
-    verdicts = judged(history)
+    verdicts = judged(history) | judged_from_outside(history, began, healed)
     drilled.lost = len(verdicts["nothing_lost"].evidence)
     drilled.found = found_by(verdicts, () if settles else ("copies_equal",))
     drilled.exact = sum(map(len, load.exact.history.values()))

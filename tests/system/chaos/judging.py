@@ -9,8 +9,8 @@ A context with marks may gain several dots: one from each owner that minted the 
 the outdated duplicates that the put removed. The values then tell whose each dot is, and
 `contexts_sound` checks that the writer had seen those puts.
 
-`APPLY` lists the checkers that work on such a history. It omits `expired_hidden` and
-`nothing_revived`, because nothing expires or is reaped during a drill.
+`APPLY` lists the checkers that work on such a history. It omits `nothing_revived`, because
+nothing is reaped during a drill.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import Kind, value_hash
 from dynamo_ray.sim.checkers import ordinary_keys
 from dynamo_ray.sim.checkers.history import OK, History, MintEvent, Write, decode
+from dynamo_ray.sim.checkers.observed import calls_in
 from dynamo_ray.sim.checkers.ordinary_keys import Oracle, Verdict
+from dynamo_ray.sim.outside.limits import Limits, Span
+from dynamo_ray.sim.outside.promises import judge
 
 APPLY = (
     ordinary_keys.nothing_lost,
@@ -45,6 +48,12 @@ def judged(history: History) -> dict[str, Verdict]:
     work_out_mints(history)
     oracle = Oracle(history)
     return {one.__name__: Verdict(one.__name__, tuple(one(oracle))) for one in APPLY}
+
+
+def judged_from_outside(history: History, began: int, healed: int) -> dict[str, Verdict]:
+    """Judge only what the clients saw. A connection may have broken at any time of the fault."""
+    limits = Limits(breaks=[Span("any member", began, healed)])
+    return {name: Verdict(name, found) for name, found in judge(calls_in(history), limits).items()}
 
 
 def joined(histories: Sequence[History]) -> History:

@@ -107,6 +107,7 @@ class Recorder:
             return None
         read.ended, read.outcome = now_us(), OK
         read.state, read.token, read.degraded = found._state, found.context, found.degraded
+        read.values = found.values
         return found
 
     async def put(

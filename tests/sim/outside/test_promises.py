@@ -1,0 +1,190 @@
+"""Tests the checkers of the promises with written histories, each right or wrong by the manual.
+
+Times are in seconds. Unless a case says otherwise, a call is strict, takes 1 ms and succeeds.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Change, Get, Lock, Put
+from dynamo_ray.sim.outside.limits import Limits, Loss, Span
+from dynamo_ray.sim.outside.promises import judge
+
+
+def us(seconds):
+    return round(seconds * SECOND)
+
+
+def call(kind, at, took=0.001, outcome=OK, **fields):
+    return kind("client", b"key", us(at), us(at + took), outcome, **fields)
+
+
+def put(at, value, context=None, ttl=0, **more):
+    return call(Put, at, value=value.encode(), context=context, ttl_us=us(ttl), **more)
+
+
+def delete(at, context=None, **more):
+    return call(Put, at, value=None, context=context, **more)
+
+
+def get(at, values="", **more):
+    return call(Get, at, values=frozenset(one.encode() for one in values), **more)
+
+
+def last_get(values=""):
+    return get(100, values, r=3, is_final=True)
+
+
+def add(at, item, ttl=0, **more):
+    return call(Change, at, adds=frozenset({item.encode()}), ttl_us=us(ttl), **more)
+
+
+def discard(at, item, ttl=0, **more):
+    return call(Change, at, removes={item.encode()}.__contains__, ttl_us=us(ttl), **more)
+
+
+def lock(at, number, until, **more):
+    return call(Lock, at, number=number, held_until=us(until), **more)
+
+
+def lost(*losses):
+    return Limits(losses=[Loss(node, us(at), us(at), *map(us, end)) for node, at, *end in losses])
+
+
+def broken_rules(*history):
+    """Judge calls, and a `Limits` if there is one. With changes, gets read a shared value."""
+    of = {
+        kind: [x for x in history if type(x) is kind] for kind in (Put, Get, Change, Lock, Limits)
+    }
+    calls = Calls(puts=of[Put], changes=of[Change], locks=of[Lock])
+    (calls.shared_reads if of[Change] else calls.gets).extend(of[Get])
+    limits = next(iter(of[Limits]), Limits())
+    return [name for name, found in judge(calls, limits).items() if found]
+
+
+A, SLOW_A = put(1, "a"), put(1, "a", took=0.02)
+READ_A = get(2, "a", returned=b"saw a")
+CONCURRENT = b"no call returned this"
+STILL_RUNS = Limits(replaced=[Span("n1", 0)])
+CRASHED = Limits(breaks=[Span("c1", us(1), us(1))])
+SKEWED = Limits(tolerance_us=SECOND)
+
+RIGHT = {
+    "a put is read": (A, get(2, "a"), last_get("a")),
+    "a read during a put shows either": (A, put(2, "b", took=1), get(2.1, "b"), get(2.2, "a")),
+    "a put overwrites": (A, put(2, "b"), get(3, "b")),
+    "a delete deletes": (A, delete(2), get(3), last_get()),
+    "overlapping puts are both kept": (put(1, "a", took=1), put(1.5, "b"), last_get("ab")),
+    "the first of overlapping puts wins": (put(1, "a", took=1), put(1.5, "b"), last_get("a")),
+    "a put that timed out appears later": (put(1, "a", outcome=UNKNOWN), get(2), get(9, "a")),
+    "a delete that timed out is applied": (A, delete(2, outcome=UNKNOWN), get(3)),
+    "a delete that timed out is not applied": (A, delete(2, outcome=UNKNOWN), last_get("a")),
+    "a resent delete hits a sibling": (delete(1, took=0.02), put(2, "b", CONCURRENT), last_get()),
+    "a delete is resent after a crash": (delete(1), put(2, "b", CONCURRENT), get(3), CRASHED),
+    "a delete that timed out hits a put": (delete(1, outcome=UNKNOWN), put(2, "b"), get(3)),
+    "a put is made twice around a delete": (
+        *(put(1, "a", took=0.009), get(1.002, "a", returned=b"a"), delete(1.004, b"a")),
+        last_get("a"),
+    ),
+    "a resent put is a sibling for a while": (SLOW_A, put(2, "b"), get(3, "ab"), last_get("b")),
+    "sloppy quorums miss each other": (put(1, "a", strict=False), delete(2), last_get("a")),
+    "a sloppy delete misses a value": (A, delete(2, strict=False), last_get("a")),
+    "small quorums miss each other": (put(1, "a", w=1), delete(2), last_get("a")),
+    "an earlier release keeps a value": (A, delete(2), get(3, "a"), Limits(overwrites=False)),
+    "a read with R=1 is stale": (A, get(2, r=1)),
+    "a degraded read is stale": (A, get(2, strict=False, degraded=True)),
+    "a replaced node answers alone": (put(1, "a", w=3), get(2, r=1), STILL_RUNS),
+    "a replaced node acknowledges alone": (put(1, "a", w=1), last_get(), STILL_RUNS),
+    "both copies are lost": (A, last_get(), lost(("n1", 2), ("n2", 3))),
+    "both copies of a delete are lost": (A, delete(2), last_get("a"), lost(("n1", 3), ("n2", 3))),
+    "siblings stay": (A, READ_A, put(3, "b", b"saw a"), put(4, "c", b"saw a"), get(5, "bc")),
+    "a put beats a delete": (A, READ_A, put(3, "b", b"saw a"), delete(4, b"saw a"), get(5, "b")),
+    "a put's context is used": (A, put(2, "b", returned=b"b"), put(3, "c", b"b"), get(4, "c")),
+    "a value expires": (put(1, "a", ttl=5), get(5.9, "a"), get(6.1)),
+    "an expired value has replaced another": (A, put(2, "b", ttl=1), get(4)),
+    "clocks are a little apart": (put(1, "a", ttl=5), get(5.5), get(6.5, "a"), SKEWED),
+    "items are added and removed": (add(1, "a"), add(2, "b"), discard(3, "a"), get(4, "b")),
+    "an addition beats a removal": (add(1, "a", took=1), discard(1.5, "a"), get(3, "a")),
+    "an item is added again": (add(1, "a"), discard(2, "a"), add(3, "a"), get(4, "a")),
+    "a sloppy removal misses an item": (add(1, "a"), discard(2, "a", strict=False), last_get("a")),
+    "a change renews a set": (add(1, "a", ttl=5), add(4, "b", ttl=5), get(8, "ab"), get(10)),
+    "a lock is handed on": (lock(1, 7, until=2), lock(1.5, 9, until=4, took=1)),
+}
+
+WRONG = {
+    "values_written": {
+        "nobody wrote the value": (get(1, "a"),),
+        "the put failed": (put(1, "a", outcome=FAILED), get(2, "a")),
+        "the put had not begun": (get(0, "a"), A),
+    },
+    "values_kept": {
+        "a strict read misses a put": (A, get(2)),
+        "a sloppy put never arrives": (put(1, "a", strict=False, w=1), last_get()),
+        "a delete that failed is applied": (A, delete(2, outcome=FAILED), get(3)),
+        "a quick delete hits a sibling": (delete(0.9), put(1, "a", CONCURRENT), get(2)),
+        "a resent delete hits a later put": (delete(0.5, took=0.1), A, get(2)),
+        "a resent put hits its successor": (SLOW_A, READ_A, put(2.5, "b", b"saw a"), get(3, "a")),
+        "a delete acts after its time-out": (delete(1, outcome=UNKNOWN), put(4, "a"), get(5)),
+        "a value and its successor vanish": (A, put(2, "b", outcome=UNKNOWN), get(3)),
+        "a sibling is dropped": (A, put(2, "b", CONCURRENT), get(3, "b")),
+        "a delete beats a put": (A, READ_A, put(3, "b", b"saw a"), delete(4, b"saw a"), get(5)),
+        "a lifetime ends early": (put(1, "a", ttl=5), get(4.5), SKEWED),
+        "one lost disk loses a put": (A, get(3), lost(("n1", 2))),
+        "two disks are lost in turn": (A, get(9), lost(("n1", 2, 3), ("n2", 4))),
+        "disks were lost before the put": (A, get(2), lost(("n1", 0), ("n2", 0))),
+        "a replaced node spoils a quorum": (A, get(2), STILL_RUNS),
+    },
+    "contexts_replace": {
+        "a value that was read stays": (A, READ_A, delete(3, b"saw a"), get(4, "a")),
+        "a value is beside its successor": (A, READ_A, put(3, "b", b"saw a"), get(4, "ab", r=1)),
+        "a put's own value stays": (put(1, "a", returned=b"a"), put(2, "b", b"a"), get(3, "ab")),
+    },
+    "puts_overwrite": {
+        "a delete deletes nothing": (A, delete(2), get(3, "a")),
+        "a delete follows at the same instant": (SLOW_A, delete(1.02), last_get("a")),
+        "a put leaves a sibling": (A, put(2, "b"), get(3, "ab")),
+        "a deleted value returns": (A, delete(2), get(3), last_get("a")),
+        "a hedged put survives for good": (SLOW_A, delete(1.03), last_get("a")),
+        "a value outlives its successor": (A, put(2, "b", ttl=1), get(9, "a")),
+        "a rebuilding owner hides a value": (A, delete(3), last_get("a"), lost(("n1", 2))),
+        "sloppy calls have no stand-ins": (
+            *(put(1, "a", strict=False), delete(2, strict=False), get(3, "a")),
+            Limits(has_stand_ins=False),
+        ),
+    },
+    "values_expire": {"a lifetime ends late": (put(1, "a", ttl=5), get(7.5, "a", r=1), SKEWED)},
+    "items_added": {"the addition failed": (add(1, "a", outcome=FAILED), get(2, "a"))},
+    "items_kept": {
+        "an item vanishes": (add(1, "a"), discard(2, "b"), get(3)),
+        "an earlier removal acts": (discard(1, "a"), add(2, "a"), get(3)),
+        "a renewal forgets an item": (add(1, "a", ttl=5), add(4, "b", ttl=5), get(8, "b")),
+    },
+    "items_stay_removed": {
+        "an item returns": (add(1, "a"), discard(2, "a"), get(3), last_get("a")),
+    },
+    "items_expire": {
+        "a set ends late": (add(1, "a", ttl=5), get(7, "a")),
+        "a later change revives a set": (add(1, "a", ttl=5), add(7, "b", ttl=5), get(8, "ab")),
+    },
+    "one_holder": {"a lock has two holders": (lock(1, 7, until=3), lock(2, 8, until=4))},
+    "fencing_rises": {
+        "a number falls": (lock(1, 7, until=2), lock(3, 6, until=4)),
+        "a number repeats": (lock(1, 7, until=2), lock(3, 7, until=4)),
+    },
+    "calls_answered": {"the last read fails": (get(1, outcome=FAILED, is_final=True),)},
+}
+
+
+@pytest.mark.parametrize("case", RIGHT)
+def test_history_that_the_manual_allows_breaks_no_rule(case):
+    assert broken_rules(*RIGHT[case]) == []
+
+
+@pytest.mark.parametrize("rule, case", [(rule, case) for rule in WRONG for case in WRONG[rule]])
+def test_history_that_breaks_a_promise_is_reported_by_its_rule_alone(rule, case):
+    assert broken_rules(*WRONG[rule][case]) == [rule]
+
+
+def test_every_rule_has_a_history_that_breaks_it():
+    assert list(WRONG) == list(judge(Calls(), Limits()))
