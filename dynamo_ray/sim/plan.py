@@ -36,6 +36,10 @@ EMBEDDED_SHARE = 0.25
 MIXED_SHARE = 0.15
 SPREAD_SHARE = 0.25
 OLD_DISK_SHARE = 0.2
+SESSION_SHARE = 0.5
+LATE_SHARE = 0.25
+CUT_OFF_SHARE = 0.4  # of the seeds in which tombstones are removed
+CLOCK_SHARE = 0.25
 SNAPSHOT_S = 0.7
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
@@ -119,6 +123,16 @@ class Plan:
     """The rate of exact operations from which a node collects garbage as a busy node does."""
     old_disks: int = 0
     """The number of volume snapshots from which a node is later rebooted."""
+    sessions: int = 0
+    """The number of further keys, each of which is put once and replaced once, without contexts."""
+    wrong_clocks: int = 0
+    """The number of times that one member's clock is set wrong, or its machine stops."""
+    late_links: int = 0
+    """The number of puts during which a link is just late enough for them to be hedged."""
+    slow_return: bool = False
+    """If True, a node that was cut off serves coordinators for a while before it can catch up."""
+    cut_off_oust: bool = False
+    """If True, a node is cut off, is replaced, and returns after tombstones may have left."""
 
     @property
     def changes(self) -> bool:
@@ -210,8 +224,24 @@ def draw_plan(world: World) -> Plan:
     old_disks = world.stream("old disks")
     if old_disks.random() < OLD_DISK_SHARE:
         plan = replace(plan, old_disks=old_disks.randint(1, 2))
+    sessions = world.stream("sessions")
+    if sessions.random() < SESSION_SHARE:
+        plan = replace(plan, sessions=16, slow_return=sessions.random() < 0.5)
+    plan = _with_rare_faults(plan, world.stream("rare faults"))
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)
+    return plan
+
+
+def _with_rare_faults(plan: Plan, rng: Random) -> Plan:
+    if rng.random() < LATE_SHARE:
+        plan = replace(plan, late_links=rng.randint(2, 8))
+    if rng.random() < CUT_OFF_SHARE and plan.reaps and plan.n > 1:
+        plan = replace(plan, cut_off_oust=True, newcomers=max(1, plan.newcomers))
+    if rng.random() < CLOCK_SHARE and plan.nodes > 2 and not plan.is_mixed:
+        # Lifetimes are promised only while most clocks are within half a second of each other.
+        plan = replace(plan, wrong_clocks=rng.randint(1, 2), skew_ms=min(plan.skew_ms, 200))
+        plan = replace(plan, ttl_share=max(plan.ttl_share, 0.3), exact_ttl_share=0.3)
     return plan
 
 

@@ -26,13 +26,17 @@ from dynamo_ray.sim.faults.nemesis import Nemesis
 from dynamo_ray.sim.faults.schedule import (
     Fault,
     draw_clocks_and_backups,
+    draw_cut_off_oust,
     draw_exact_points,
+    draw_late_links,
     draw_old_disks,
     draw_outages,
     draw_redis_faults,
     draw_schedule,
     draw_slow_mints,
+    draw_slow_return,
     draw_upgrade,
+    draw_wrong_clocks,
 )
 from dynamo_ray.sim.ladder import draw_ladder
 from dynamo_ray.sim.outside.calls import Calls
@@ -118,7 +122,11 @@ class Run(ExitStack):
             schedule += draw_upgrade(plan, self.world.stream("upgrade tape"))
             schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
             schedule += draw_slow_mints(plan, self.world.stream("shared tape"))
+            schedule += draw_cut_off_oust(plan, self.world.stream("oust tape"), schedule)
             schedule += draw_old_disks(plan, self.world.stream("old disk tape"), schedule)
+            schedule += draw_wrong_clocks(plan, self.world.stream("clock tape"), schedule)
+            schedule += draw_late_links(plan, self.world.stream("late tape"))
+            schedule += draw_slow_return(plan, self.world.stream("return tape"))
         self.schedule = tuple(schedule)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)
@@ -130,7 +138,7 @@ class Run(ExitStack):
         self.exact = self.exact_workload(self.cluster)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
         self.add_ons = AddOns(self.cluster, self.exact)
-        self.keys = [*self.add_ons.ordinary_keys, *self.keys]
+        self.keys = [*self.add_ons.ordinary_keys, *self.keys, *self.workload.session_keys]
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
 
@@ -165,6 +173,9 @@ class Run(ExitStack):
             client.is_embedded = i < self.plan.embedded
             self.clients.append(client)
             client.start(self.workload.run(client))
+        if self.workload.session_keys:
+            self.clients.append(client := Worker(self.cluster, "sessions"))
+            client.start(self.workload.run_sessions(client))
         self.exact.begin()
         for add_on in self.add_ons.all:
             add_on.begin()
@@ -246,13 +257,19 @@ class Run(ExitStack):
         self.add_ons.shared.add_calls_to(calls)
         return calls
 
+    def inner_verdicts(self) -> tuple[Verdict, ...]:
+        """Return the verdicts of the checkers that also know what the nodes did."""
+        verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
+        return verdicts + tuple(one for add_on in self.add_ons.all for one in add_on.verdicts())
+
     def result(self, ladder: bool = False) -> Result:
         for text in self.world.problems:
             self._violation("error", text)
         self.world.problems.clear()
-        verdicts = tuple(starmap(Verdict, judge(self.calls(), self.cluster.limits).items()))
-        verdicts += check(self.history) + self.exact.verdicts() + self._check_prefixes()
-        verdicts += tuple(one for add_on in self.add_ons.all for one in add_on.verdicts())
+        calls = self.calls()
+        verdicts = tuple(starmap(Verdict, judge(calls, self.cluster.limits).items()))
+        verdicts += self.inner_verdicts()
+        writes = self.history.writes or calls.puts
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -261,8 +278,8 @@ class Run(ExitStack):
             diagram,
             self.world.events,
             self.world.now,
-            len(self.history.writes),
-            sum(write.outcome == OK for write in self.history.writes),
+            len(writes),
+            sum(write.outcome == OK for write in writes),
             tuple(f"{at / SECOND:.6f} s {fault}" for at, fault in self.nemesis.injected),
             self.plan,
             self.exact.history.counts,

@@ -11,6 +11,8 @@ and upgrades are not undone. The kinds of faults are:
     pause           a member is suspended while its clocks keep running
     busy            every callback in a member takes time, as on an overloaded machine
     clock           a member's system clock is set forward or back
+    freeze          a member's machine stops with its clocks; the system clock is corrected later
+    sleep           a member's machine stops, and so does its monotonic clock
     backup          a client makes a backup, for which tombstones must be kept
     cut, split      one direction of one link is blocked (cut), or all links of a node (split)
     full            a node's disk is full or nearly full
@@ -51,6 +53,8 @@ EXACT_POINTS = (
 EXACT_POINTS_MAX = 4
 SLOW_MINTS = 12
 OLD_DISK = "old disk"
+WEEK_S = 7 * 86_400
+CLOCK_ERRORS_S = -5 * WEEK_S, -WEEK_S, -7200, -20, 20, 7200, WEEK_S, 5 * WEEK_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +99,64 @@ def draw_clocks_and_backups(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     span_us = plan.operations * plan.think_us * 2
     backups = rng.randint(0, 2) if plan.reaps else 0
     found = [Fault("backup", "", rng.randint(0, span_us)) for _ in range(backups)]
-    # Exact keys do not use the cluster's time, and earlier releases go by their own clocks.
+    # Earlier releases go by their own clocks. `draw_wrong_clocks` covers the other runs.
     is_covered = plan.nodes > 2 and not (plan.exact_clients or plan.is_mixed or plan.changes)
     if plan.ttl_share and is_covered:
         host = rng.choice((f"n{rng.randint(1, plan.nodes)}",) * 3 + ("c1",))
         error_s = rng.choice((-7200, -5, 5, 7200))
         found.append(Fault("clock", host, rng.randint(0, span_us), span_us, str(error_s)))
     return tuple(found)
+
+
+def draw_wrong_clocks(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fault, ...]:
+    """Return faults of one member's clocks. `others` are the run's other faults."""
+    if min(plan.nodes, plan.n if plan.changes else plan.nodes) < 3:
+        return ()  # the right clocks must stay a majority
+    drawn = rng.choice((f"n{rng.randint(1, plan.nodes)}",) * 3 + ("c1",))
+    host = next((one.host for one in others if one.kind == "clock"), drawn)
+    span_us, found = plan.operations * plan.think_us * 2, []
+    for _ in range(plan.wrong_clocks):
+        kind, at_us = rng.choice(("clock", "clock", "freeze", "sleep")), rng.randint(0, span_us)
+        if kind == "clock":
+            found.append(Fault(kind, host, at_us, span_us, str(rng.choice(CLOCK_ERRORS_S))))
+        else:
+            found.append(Fault(kind, host, at_us // 2, rng.choice((1, 3, 6)) * SECOND))
+    return tuple(found)
+
+
+def draw_late_links(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return short cuts of a coordinator's links, which begin as it receives a put."""
+    found = []
+    for _ in range(plan.late_links):
+        host, node = f"c{rng.randint(1, plan.coordinators)}", f"n{rng.randint(1, plan.nodes)}"
+        after = host, "ClientPut", rng.randint(1, plan.operations)
+        found.append(Fault("cut", host, 0, rng.randint(8, 60) * MILLISECOND, node, after))
+    return tuple(found)
+
+
+def draw_slow_return(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return a split of a node, after which the other nodes cannot reach it for a while longer.
+
+    That stands for a backlog, because the few keys of a run would be copied at once.
+    """
+    if not plan.slow_return:
+        return ()
+    node, *others = rng.sample([f"n{i + 1}" for i in range(plan.nodes)], plan.nodes)
+    span_us = plan.operations * plan.think_us + int(plan.suspect_s * SECOND)
+    cuts = (Fault("cut", other, 0, 3 * span_us, node) for other in others)
+    return Fault("split", node, 0, rng.randint(span_us // 2, span_us)), *cuts
+
+
+def draw_cut_off_oust(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fault, ...]:
+    """Return the replacement of a node that is only cut off. `others` are the other faults."""
+    if not plan.cut_off_oust:
+        return ()
+    bad = (one.host for one in others if one.kind in (*DISK_FAULTS, "replace", "oust"))
+    node = min(bad, default=f"n{rng.randint(1, plan.nodes)}")
+    span_us = plan.operations * plan.think_us
+    at_us = rng.randint(0, span_us // 2)
+    cut_off = Fault("split", node, at_us, rng.randint(span_us // 2, span_us))
+    return cut_off, Fault("oust", node, at_us + MILLISECOND)
 
 
 def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:

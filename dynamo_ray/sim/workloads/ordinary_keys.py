@@ -13,6 +13,7 @@ removed (-). Each key is used in one of these styles:
 
 from __future__ import annotations
 
+import asyncio
 from random import Random
 
 from dynamo_ray.core.versions.duplicate_puts import TIME_BYTES
@@ -20,13 +21,17 @@ from dynamo_ray.core.versions.version import values
 from dynamo_ray.sim.checkers.history import OK, Read, Write, decode
 from dynamo_ray.sim.checkers.ordinary_keys import elements
 from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.workloads.clients import Worker
+
+SESSION_BATCH, SESSION_TRIES = 2, 4
 
 
 class Workload:
     def __init__(self, plan: Plan, keys: list[bytes]) -> None:
         self.plan, self.keys = plan, keys
         self.styles = dict(zip(keys, plan.styles, strict=False))
+        self.session_keys = [b"session%d" % i for i in range(plan.sessions if plan.clients else 0)]
         self._last = 0
         self._tokens: dict[tuple[str, bytes], list[bytes]] = {}
 
@@ -34,6 +39,32 @@ class Workload:
         for _ in range(self.plan.operations):
             await worker.think()
             await self._next(worker)
+
+    async def run_sessions(self, worker: Worker) -> None:
+        """Put each session's key, and later delete or overwrite it, with quorums that must meet.
+
+        Nothing writes the key after that, so a value that wrongly survives is there in the end.
+        """
+        keys = self.session_keys
+        batches = (keys[at : at + SESSION_BATCH] for at in range(0, len(keys), SESSION_BATCH))
+        await asyncio.gather(*(self._sessions(worker, batch) for batch in batches))
+
+    async def _sessions(self, worker: Worker, keys: list[bytes]) -> None:
+        rng, span_s = worker.rng, self.plan.operations * worker.think_s + self.plan.suspect_s
+        await asyncio.sleep(rng.random() * span_s)
+        await self._insist(worker, keys, b"")
+        await asyncio.sleep(rng.choice((0, 1, 2)) * rng.random() * span_s)
+        await self._insist(worker, keys, rng.choice((None, b"")))
+
+    async def _insist(self, worker: Worker, keys: list[bytes], value: bytes | None) -> None:
+        for _ in range(SESSION_TRIES):
+            writes = [self.write(worker, key, value, None) for key in keys]
+            for write in writes:
+                write.w, write.strict, write.ttl_ms = self.plan.n // 2 + 1, True, 0
+            await worker.put(writes)
+            if not (keys := [write.key for write in writes if write.outcome != OK]):
+                return
+            await asyncio.sleep(self.plan.down_us / SECOND / 3)
 
     async def _next(self, worker: Worker) -> None:
         rng = worker.rng

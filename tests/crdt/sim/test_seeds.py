@@ -29,12 +29,12 @@ def test_random_fault_schedules_violate_no_crdt_invariant(seeds):
 
 
 def test_node_may_apply_a_retried_put_again_after_losing_it_in_a_power_loss():
-    result = run_shared_seed(189, burst_share=0.0)
+    result = run_shared_seed(189, burst_share=0.0, slow_return=False)
     assert result.ok, result.report()
 
 
 def test_last_copy_of_a_crdt_survives_losing_the_target_node_of_a_partition_transfer():
-    result = run_shared_seed(516, burst_share=0.0)
+    result = run_shared_seed(516, burst_share=0.0, late_links=0)
     assert result.ok, result.report()
 
 

@@ -27,6 +27,7 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
         "fresh-ids",
         "new-dots",
         "put-modes",
+        "overwrites",
         "minimal-contexts",
         "one-merge",
         "known-outcomes",

@@ -83,6 +83,11 @@ def replaced_puts_forgotten(patch: Patch) -> None:
     patch.setattr(Replica, "_already_replaced", lambda self, held, state: set())
 
 
+def survivors_ignored(patch: Patch) -> None:
+    """Answer a put without a context, whatever the other owners report."""
+    patch.setattr(minted_keys.MintedKeys, "find_survivors", lambda self: False)
+
+
 def refused_and_applied(patch: Patch) -> None:
     """Apply a put even though it is refused for lack of capacity."""
     on_mint = WriteAdmission.on_mint
@@ -242,6 +247,14 @@ def unanswered_attempt_ignored(patch: Patch) -> None:
 
 
 GUARDS = (
+    Guard(
+        "overwrites",
+        "a put without a context replaces the values that only other owners hold",
+        survivors_ignored,
+        replace(THREE, nodes=3, partitions=1, clients=1, sessions=16, slow_return=True),
+        None,
+        ("puts_overwrite",),
+    ),
     Guard(
         "fresh-ids",
         "a restarted node mints with a new writer id",
