@@ -18,7 +18,7 @@ def run(
     seed: int = option("Random seed. The same seed gives the same run.", default=...),
     as_json: bool = JSON,
     workload: str = option(
-        "The clients: mixed, exact, shared, waits, first_seen or following.", default="mixed"
+        "The clients: mixed, exact, shared, waits, first_seen, following or long.", default="mixed"
     ),
 ) -> None:
     """Simulate a cluster under faults, and check the history of its operations for consistency.
@@ -26,7 +26,7 @@ def run(
     Exits with code 1 on failure. The default --workload, `mixed`, runs several kinds of client.
     The others each test one feature: `exact` (exact keys), `shared` (shared values), `waits`
     (waiting for a key to change), `first_seen` (deduplication) and `following` (adding and
-    replacing nodes as machines come and go).
+    replacing nodes as machines come and go). `long` simulates minutes, with backups and restores.
     """
     from dynamo_ray.sim.runs import WORKLOADS, run_workload
 

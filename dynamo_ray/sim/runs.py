@@ -8,6 +8,7 @@ from dataclasses import replace
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
 from dynamo_ray.sim.workloads.exact_only import run_exact
 from dynamo_ray.sim.workloads.following import run_following
+from dynamo_ray.sim.workloads.long import run_long
 from dynamo_ray.sim.workloads.waits import run_waiting
 
 WORKLOADS: Mapping[str, Callable[[int], Result]] = {
@@ -17,6 +18,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     "first_seen": run_first_seen_seed,
     "following": run_following,
     "exact": run_exact,
+    "long": run_long,
 }
 
 
