@@ -8,10 +8,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
-from dynamo_ray.core.versions.version import State, Version, is_expired, purged
+from dynamo_ray.core.versions.version import Kind, State, Version, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
 from dynamo_ray.sim.outside.calls import FAILED as FAILED
 from dynamo_ray.sim.outside.calls import OK as OK
@@ -255,13 +254,20 @@ class History:
         # No other node may still hold a version that the collected data had replaced, because that
         # version could then reappear (rule joint-removal).
         self.reaped.setdefault(key, []).append(reaped)
-        gone = decode(reaped.before)
-        if reaped.after is None and not 0 < dead_since_ms(gone) <= reaped.limit_ms:
+        gone = decode(reaped.before).versions if reaped.after is None else ()
+        live = [
+            one for one in gone if one.kind == Kind.VALUE and not is_expired(one, reaped.limit_ms)
+        ]
+        if not all(self.has_duplicate(key, one.dot) for one in live):
             self.violation("reap", reaped.at, f"{reaped.node} removed {key!r} while it was live")
         for name, state in others.items():
             if reaped.exposed(state):
                 text = f"{reaped.node} removed {key!r} while {name} still held an older version"
                 self.violation("reap", reaped.at, text)
+
+    def has_duplicate(self, key: bytes, dot: Dot) -> bool:
+        """Return whether a version's put was minted twice, so that it may be hidden as replaced."""
+        return len(self._dots_of(key).get(self.by_dot.get((key, dot), 0), ())) > 1
 
     def on_lost_writes(
         self,

@@ -26,7 +26,6 @@ from dynamo_ray.core.versions.duplicate_puts import (
     replaced_puts,
     shown_puts,
 )
-from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, is_expired, purged
@@ -73,11 +72,10 @@ class KeyOracle:
 
         Reads may miss these versions. The result includes the versions that they had replaced.
         """
-        # A removal counts only if the key was deleted or had expired.
         found: set[Dot] = set()
         for one in self.reaped:
             gone = decode(one.before)
-            if one.at <= until and one.after is None and 0 < dead_since_ms(gone) <= one.limit_ms:
+            if one.at <= until and one.after is None:
                 found |= self.closure((version.dot for version in gone.versions), whole=True)
         return found
 
@@ -164,7 +162,6 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
     """Check that every version comes from a real write that was not reported as failed."""
     for where, key, state in _observed(oracle.history):
         of, whole = oracle.of(key), decode(state)
-        hidden = hidden_puts(whole)
         for version in whole.versions:
             minted = of.mints.get(version.dot)
             if minted is None:
@@ -173,8 +170,8 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
             write = oracle.writes[minted.write]
             if oracle.writes.get(write.first, write).outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
-            is_hidden = version.expiry_ms or version.put_id in hidden
-            if version.kind == Kind.PURGED and not is_hidden:
+            is_purged = version.kind == Kind.PURGED and not version.expiry_ms
+            if is_purged and not oracle.history.has_duplicate(key, version.dot):
                 yield f"{where} shows write {write.number} of {key!r} as expired, but it has no TTL"
             if not _matches_write(version, write):
                 yield f"{where} shows write {write.number} of {key!r} with the wrong value"
@@ -297,28 +294,6 @@ def reads_see_writes(oracle: Oracle) -> Iterable[str]:
                     continue
                 if not is_excused_miss(oracle.history, write, read):
                     yield f"{_reader(read)} missed the earlier write {write.number} of {read.key!r}"
-
-
-def expired_hidden(oracle: Oracle) -> Iterable[str]:
-    """Check that reads never return an expired value, and never hide a value before its expiry."""
-    if oracle.history.config.skew_ms:
-        return  # with clock skew, the nodes disagree on when a value expires
-    slack_ms = oracle.history.config.slack_ms
-    for minted in oracle.history.mints:
-        if ttl_ms := oracle.writes[minted.write].ttl_ms:
-            (version,) = (one for one in decode(minted.after).versions if one.dot == minted.dot)
-            if slack_ms and abs(version.expiry_ms - ttl_ms - ms(minted.at)) > slack_ms:
-                yield f"{minted.node} gave write {minted.write} an expiry by a wrong clock"
-    for read in oracle.history.reads:
-        whole = decode(read.state) if read.state is not None else State()
-        hidden = hidden_puts(whole)
-        for version in whole.versions:
-            began_ms, ended_ms = ms(read.invoked) - slack_ms, ms(read.ended) + slack_ms
-            if version.kind == Kind.VALUE and 0 < version.expiry_ms < began_ms:
-                yield f"{_reader(read)} shows a value of {read.key!r} that had expired"
-            is_early = version.expiry_ms > ended_ms + 1 and version.put_id not in hidden
-            if version.kind == Kind.PURGED and is_early:
-                yield f"{_reader(read)} hides a value of {read.key!r} that had not expired"
 
 
 def nothing_revived(oracle: Oracle) -> Iterable[str]:
@@ -459,7 +434,6 @@ CHECKERS: tuple[Callable[[Oracle], Iterable[str]], ...] = (
     unique_dots,
     copies_equal,
     reads_see_writes,
-    expired_hidden,
     nothing_revived,
     backups_harmless,
     nothing_reappears,
@@ -508,10 +482,8 @@ def is_zombie_read(history: History, read: Read) -> bool:
     return read.r == 1 and any(read.invoked <= at <= read.ended for at in answers)
 
 
-def _merged(states: Collection[bytes]) -> list[Version]:
-    whole = decode(reduce(merge, states)) if states else State()
-    hidden = hidden_puts(whole)
-    return [version for version in whole.versions if version.put_id not in hidden]
+def _merged(states: Collection[bytes]) -> Iterable[Version]:
+    return decode(reduce(merge, states)).versions if states else ()
 
 
 def _observed(history: History) -> Iterable[tuple[str, bytes, bytes]]:

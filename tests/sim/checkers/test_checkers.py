@@ -155,13 +155,6 @@ def a_strict_read_finds_nothing(history: History) -> None:
     read.state = None
 
 
-def an_expired_value_is_shown(history: History) -> None:
-    read = last_read(history)
-    state = decode(read.state or b"")
-    old = tuple(v._replace(kind=int(Kind.VALUE), expiry_ms=1) for v in state.versions)
-    read.state = encode(State(state.clock, old))
-
-
 def something_was_seen(history: History) -> None:
     history.violation("any", 0, "something that must never be")
 
@@ -182,7 +175,6 @@ VISITORS: tuple[tuple[Visitor, str], ...] = (
     (a_stranger_keeps_a_copy, "copies_equal"),
     (faults_never_heal, "copies_equal"),
     (a_strict_read_finds_nothing, "reads_see_writes"),
-    (an_expired_value_is_shown, "expired_hidden"),
     (something_was_seen, "no_breach"),
 )
 

@@ -114,7 +114,7 @@ GUARDS = (
         own_clock_dates,
         SESSIONS,
         wrong_clock(-7200),
-        ("expired_hidden",),
+        ("values_kept", "values_expire"),
     ),
     Guard(
         "majority-time",
@@ -130,7 +130,7 @@ GUARDS = (
         jumps_followed_at_once,
         replace(SESSIONS, purge_s=3600.0),
         all_clocks_are_behind,
-        ("expired_hidden",),
+        ("values_kept", "values_expire"),
     ),
     Guard(
         "expired-alone",

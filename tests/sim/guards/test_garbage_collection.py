@@ -316,7 +316,7 @@ GUARDS = (
         expired_shown,
         replace(THREE, ttl_share=0.9),
         no_fault,
-        ("expired_hidden",),
+        ("values_expire",),
     ),
     Guard(
         "dated-versions",
@@ -330,9 +330,9 @@ GUARDS = (
         "dated-versions",
         "a value is kept until it has expired",
         purged_too_soon,
-        replace(THREE, ttl_share=0.9, purge_s=0.05),
+        replace(THREE, ttl_share=0.9, purge_s=0.05, strict_share=1.0),
         no_fault,
-        ("expired_hidden", "no_breach"),
+        ("values_kept", "no_breach"),
     ),
     Guard(
         "bounded-clocks",
