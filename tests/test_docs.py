@@ -32,6 +32,9 @@ from dynamo_ray.redis.sim.clients import check_redis
 from dynamo_ray.sim.checkers.history import History
 from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
+from dynamo_ray.sim.outside.calls import Calls
+from dynamo_ray.sim.outside.limits import Limits
+from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.guards.test_coverage import GUARDS
 
@@ -153,6 +156,7 @@ def test_every_checker_of_the_simulator_is_explained() -> None:
     verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
     verdicts += check_shared(History(), (), ()) + check_first_seen((), (), False)
     of_some = [verdict.checker for verdict in (*verdicts, *check_redis(ExactHistory(), ()))]
+    of_some += judge(Calls(), Limits())
     assert [name for name in written if name not in of_some] == [c.__name__ for c in CHECKERS]
     assert set(of_some) <= set(written)
 
