@@ -170,6 +170,9 @@ def waiting_plan(seed: int) -> Plan:
     return replace(
         plan,
         clients=1,
+        sessions=0,
+        slow_return=False,
+        late_links=0,
         prefix_clients=0,
         redis_clients=0,
         exact_clients=rng.randint(1, 2),
