@@ -121,11 +121,14 @@ def save_defaults(started: StoredCluster) -> None:
     before, now = ((one.config, one.secrets, _defaults(one)) for one in (saved, started))
     if before != now:
         write_stored(started)
+    elif saved.started_in != started.started_in:
+        with suppress(DataDirectoryError):  # a cluster must also start on a full disk
+            write_stored(started)
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", "ports"
-    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS, "started_in")}
+    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS)}
 
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
@@ -394,6 +397,7 @@ def _content(cluster: StoredCluster) -> Content:
         **cluster.config.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
         **{name: value for name, value in _defaults(cluster).items() if value},
+        **({"started_in": cluster.started_in} if cluster.started_in else {}),
         **({"spread": True} if cluster.spread else {}),
     }
 

@@ -243,7 +243,8 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool, folder: Path)
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
     cluster = attach(name)
-    if not locks.is_held(folder) and directory.read_stored(folder):
+    is_given = folder != lookup.data_dir_of(name)  # the default may hold an outdated copy
+    if is_given and not locks.is_held(folder) and directory.read_stored(folder):
         used = actors.fleet.data_dirs(actors.fleet.survey(name)[1])
         originals.check_is_running_one(folder, cluster.config.cluster_id.hex(), used)
     check_running(cluster, arguments)

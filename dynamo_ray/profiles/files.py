@@ -20,7 +20,7 @@ from typing import Any
 from dynamo_ray.errors import BadRequestError, shown
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-RUNNING, STOPPED, FOUND, ORIGINALS = "clusters", "stopped", "found", "originals"
+RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
 CONFIG_FILE = "CLUSTER.json"
 LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
 
@@ -135,15 +135,9 @@ def note_undone(name: str) -> None:
         _delete(STOPPED, name=name)
 
 
-def note_original(name: str, cluster_id: str, data_dir: str) -> None:
-    """Record where a cluster's data is, before a copy of it takes over the name's other records."""
-    _save(ORIGINALS, Profile(name, cluster_id, [], "", data_dir))
-
-
 def data_dirs_of(cluster_id: str) -> list[str]:
     """Return the recorded data directories of the cluster with this id, the latest first."""
-    profiles = load_all(kinds=(RUNNING, STOPPED, ORIGINALS))
-    return [one.data_dir for one in profiles if one.cluster_id == cluster_id]
+    return [one.data_dir for one in load_all() if one.cluster_id == cluster_id]
 
 
 def load_stopped(name: str) -> Profile | None:
@@ -168,8 +162,8 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
     return {}
 
 
-def load_all(*names: str, kinds: tuple[str, ...] = (RUNNING, STOPPED)) -> Iterator[Profile]:
-    for kind in kinds:
+def load_all(*names: str) -> Iterator[Profile]:
+    for kind in (RUNNING, STOPPED):
         for name in names or names_in(kind):
             with suppress(BadRequestError):
                 if profile := _load(kind, name):

@@ -2,6 +2,7 @@
 
     what is found                                   what `start` does
     the cluster is still where it started last      makes this directory a cluster of its own
+    it is where only a profile says that it ran     refuses, because either may be the original
     its members answer at the remembered addresses  refuses, unless it started last at this path
     nothing, but it may have started elsewhere      leaves the remembered ports free
 
@@ -29,7 +30,7 @@ from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.core.membership.cluster_config import COPY_BYTES, data_id
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, data_dirs_of, load_profile, note_original
+from dynamo_ray.profiles.files import CONFIG_FILE, data_dirs_of, load_profile
 from dynamo_ray.storage.ownership import LOCK
 from dynamo_ray.wire.errors import WireError
 from dynamo_ray.wire.handshake import Identity
@@ -61,6 +62,11 @@ def keep_apart(
     places = _last_places(stored)
     is_at_home = bool(places) and _is_same(places[0], folder)
     if not is_at_home and (original := next(_originals(stored, places), None)):
+        if not (stored.started_in and _is_same(stored.started_in, original)):
+            raise DataDirectoryError(
+                f"{folder} and {original} hold the same cluster, and neither shows which is the"
+                f" original; delete or rename {original} to go on with {folder}, or {FOR_A_COPY}"
+            )
         _separate(stored, original, dry_run)
         return True
     view = stored.placement(machines, do_on).view
@@ -79,8 +85,7 @@ def keep_apart(
     if not is_at_home and not (places and all(map(_can_see, places))):
         return True
     if not dry_run:
-        with suppress(DataDirectoryError):  # a cluster must also start on a full disk
-            directory.save_defaults(started_here(stored))
+        directory.save_defaults(started_here(stored))
     return False
 
 
@@ -165,8 +170,6 @@ def _separate(copy: StoredCluster, original: Path, dry_run: bool) -> None:
                 f" files themselves, or to move the cluster, delete {original / CONFIG_FILE}"
             )
     if not dry_run:
-        if not copy.started_in:
-            note_original(copy.config.name, copy.config.cluster_id.hex(), str(original))
         cluster_id = data_id(copy.config.cluster_id) + secrets.token_bytes(COPY_BYTES)
         config, secret = replace(copy.config, cluster_id=cluster_id), os.urandom(SECRET_BYTES)
         directory.write_stored(replace(copy, config=config, secrets=[secret], started_in=""))

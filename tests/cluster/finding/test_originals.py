@@ -89,11 +89,9 @@ def ports(folder):
     return {one.port for one in view_from(views_in(folder)).nodes().values()}
 
 
-@pytest.mark.parametrize(
-    ("is_old", "user"), [(False, "owner"), (False, "colleague"), (True, "owner")]
-)
-def test_copy_that_starts_first_becomes_a_cluster_of_its_own(tmp_path, become, is_old, user):
-    original = created(tmp_path, is_old)
+@pytest.mark.parametrize("user", ["owner", "colleague"])
+def test_copy_that_starts_first_becomes_a_cluster_of_its_own(tmp_path, become, user):
+    original = created(tmp_path)
     copy, before = copied(original), files_in(original)
     become(user)
     assert originals.keep_apart(copy), "it must leave the ports free"
@@ -106,6 +104,32 @@ def test_copy_that_starts_first_becomes_a_cluster_of_its_own(tmp_path, become, i
     become("owner")
     kept = identity(original)
     assert not originals.keep_apart(original) and identity(original) == kept
+
+
+@pytest.mark.parametrize("has_copy_run", [False, True])
+def test_directory_that_may_be_the_original_keeps_its_secret(tmp_path, become, has_copy_run):
+    original = created(tmp_path, is_old=True)
+    starting, other = copied(original), original
+    if has_copy_run:
+        become("colleague")
+        with running(starting):
+            starting, other = other, starting
+    before = files_in(starting)
+    with pytest.raises(DataDirectoryError, match=f"delete or rename {other} .*restore a backup"):
+        originals.keep_apart(starting)
+    assert files_in(starting) == before
+    other.rename(tmp_path / "aside")
+    assert not originals.keep_apart(starting) and identity(starting) == identity(tmp_path / "aside")
+
+
+def test_cluster_starts_on_a_full_disk_although_it_cannot_note_its_place(tmp_path, monkeypatch):
+    def refuse(stored):
+        raise DataDirectoryError("No space left on device")
+
+    original = created(tmp_path, is_old=True)
+    monkeypatch.setattr("dynamo_ray.cluster.directory.write_stored", refuse)
+    assert not originals.keep_apart(original)
+    save_defaults(originals.started_here(read_stored(original)))  # as once the members are up
 
 
 def test_copy_of_a_running_original_refuses_its_token(tmp_path, become):
