@@ -11,7 +11,7 @@ run := .venv/bin/python -m
 # tests of a file mostly run in the same worker and share their fixtures.
 spread := -n auto --maxprocesses 4 --dist worksteal
 extended := -m 'extended and not (ray or slow)'
-simulations := tests/sim tests/core/exact $(wildcard tests/*/sim)
+simulations := tests/sim tests/core/exact $(wildcard tests/*/sim) tests/native/test_serving_mutants.py
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
 on_ray := RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow'
 first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_start_ray_themselves

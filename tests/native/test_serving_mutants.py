@@ -257,7 +257,7 @@ def build_library(folder: Path, mutants: list[Mutant]) -> Path:
     return folder / "mutants.so"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 @pytest.mark.skipif(os.environ.get(ENVIRONMENT) == "sanitize", reason="builds its own library")
 def test_each_bug_injected_into_the_c_code_that_serves_linearizable_keys_fails_a_test(
