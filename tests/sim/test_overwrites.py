@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.client.transport import operations
+from dynamo_ray.client.transport import failover, operations
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.repair.rebuild import Rebuild
@@ -273,3 +273,37 @@ def test_writes_succeed_among_nodes_of_the_previous_release():
         program.put("k", b"old")
         program.put("k", b"new")
         assert program.values(r=3) == (b"new",)
+
+
+@pytest.mark.parametrize("trace", [None, lambda trace: None], ids=["plain", "traced"])
+def test_client_of_the_previous_release_gets_only_the_fields_that_it_knows(trace, monkeypatch):
+    with started(coordinators=1) as (run, owners):
+        program, counts, usual = Program(run, "program"), [], failover.from_fields
+        with down(run, owners[0], program):
+            program.put("k", b"old")
+        for connection in run.cluster.coordinators[0].server.listener.connections:
+            connection.finishes_puts = False
+        monkeypatch.setattr(
+            failover, "from_fields", lambda kind, got: counts.append(len(got)) or usual(kind, got)
+        )
+        program.client = program.client.with_options(**({"trace": trace} if trace else {}))
+        program.put_many({"k": b"new", "other": b"new"})
+    assert counts == [2]
+
+
+def test_caller_does_not_wait_for_the_second_put_of_another_in_its_batch(monkeypatch):
+    with started(coordinators=1) as (run, owners):
+        program, usual = Program(run, "program"), operations.second_put
+        with down(run, owners[0], program):
+            program.put("k", b"old")
+
+        def cut_off(*args):
+            cut(run, program, run.cluster.coordinators[0])
+            return usual(*args)
+
+        monkeypatch.setattr(operations, "second_put", cut_off)
+        tasks = {key: program.start("put", key, b"new") for key in ("a", "b", "k", "c")}
+        run.world.run(0.1)
+        assert [key for key, task in tasks.items() if not task.done()] == ["k"]
+        with pytest.raises(OperationTimeoutError):
+            program.result(tasks["k"])

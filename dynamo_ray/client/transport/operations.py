@@ -33,7 +33,7 @@ from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl, TrackedRequest
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.client.replies import columns_of, with_columns
-from dynamo_ray.core.client.second_puts import finished, second_put
+from dynamo_ray.core.client.second_puts import finished, second_put, still_open
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -398,8 +398,10 @@ class PutOperations(OperationKind):
         def on_first(reply: Any, is_last: bool) -> None:
             if not isinstance(reply, PutDone) or not reply.unfinished:
                 on_answer(reply, is_last)
-            elif is_last:
-                finish(reply)
+            else:  # the other callers of a batch need not wait
+                on_answer(still_open(reply), False)
+                if is_last:
+                    finish(reply)
 
         def finish(reply: PutDone) -> None:
             # A cancelled put must not be made again, because it could overwrite a later write.

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dynamo_ray.core.client.replies import mark_unknown, refused_reply, select_rows, with_retried
-from dynamo_ray.core.messages.messages import ClientPut, PutDone, Refused
+from dynamo_ray.core.messages.messages import ClientPut, Code, Failure, PutDone, Refused
 
 UNFINISHED = "the write was applied, but an older value could not be replaced in time"
 
@@ -20,6 +20,12 @@ def second_put(first: ClientPut, reply: PutDone, rows: Sequence[int]) -> ClientP
     """Return the request that repeats these `rows` of `first`, with the contexts of its `reply`."""
     message: ClientPut = select_rows(replace(first, contexts=reply.contexts), rows)
     return message
+
+
+def still_open(reply: PutDone) -> PutDone:
+    """Return a partial reply whose unfinished rows look like those that are being retried."""
+    waiting = [Failure(row, Code.OVERLOADED, 0, 0) for row in reply.unfinished]
+    return replace(reply, failures=(*reply.failures, *waiting), unfinished=())
 
 
 def finished(

@@ -39,6 +39,7 @@ from dynamo_ray.core.messages.messages import (
     GetDone,
     PutDone,
     Refused,
+    Traced,
 )
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.messages.watches import ClientPoll
@@ -363,8 +364,12 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
     if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
         message = replace(message, degraded=True)
+    # A client of release 0.7 or earlier cannot decode `unfinished`.
     if isinstance(message, PutDone) and message.unfinished and not connection.finishes_puts:
-        message = replace(message, unfinished=())  # a client of release 0.7 or earlier
+        message = replace(message, unfinished=())
+    elif isinstance(message, Traced) and message.kind == PutDone.KIND:
+        if not connection.finishes_puts:
+            message = replace(message, fields=message.fields[:2])
     return reply_to(connection, call, message.KIND, to_fields(message))
 
 
